@@ -128,7 +128,9 @@ pub struct EntryOutcome {
 impl EntryOutcome {
     /// Resets the outcome to that of an entry that changed no keys.
     pub(crate) fn reset(&mut self, revision: i64, is_refused: bool) {
-        (self.revision, self.is_refused, self.deleted) = (revision, is_refused, 0);
+        self.revision = revision;
+        self.is_refused = is_refused;
+        self.deleted = 0;
         self.branches.clear();
     }
 }

@@ -121,7 +121,8 @@ pub struct Batch {
 impl Batch {
     /// Adds a put to the batch.
     pub fn put(&mut self, bucket: Bucket, key: impl Into<Bytes>, value: impl Into<Bytes>) {
-        let (key, value) = (key.into(), value.into());
+        let key = key.into();
+        let value = value.into();
         self.ops.push(Op::Put { bucket, key, value });
     }
 

@@ -96,7 +96,9 @@ impl Background {
 
     /// Commits the deletes, splitting them into smaller batches if there is little space left below the quota.
     fn delete(&self, batch: &Batch, finished: Option<i64>) -> Result<(), ApplyError> {
-        let (mut rest, mut rows_max, mut polls) = (&batch.ops[..], batch.len(), 0);
+        let mut rest = &batch.ops[..];
+        let mut rows_max = batch.len();
+        let mut polls = 0;
         while !rest.is_empty() {
             let (now, later) = rest.split_at(rows_max.min(rest.len()));
             let deletes = Deletes {

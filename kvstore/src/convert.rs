@@ -63,7 +63,8 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
             batch.put(bucket, key, value);
             if bytes >= BATCH_BYTES {
                 new.commit(&batch).map_err(io::Error::other)?;
-                (batch, bytes) = (Batch::default(), 0);
+                batch = Batch::default();
+                bytes = 0;
             }
         }
     }
@@ -79,7 +80,8 @@ mod tests {
     #[test]
     fn an_old_store_becomes_a_database_file_once() {
         let dir = tempfile::tempdir().unwrap();
-        let (from, to) = (dir.path().join("store.redb"), dir.path().join("db"));
+        let from = dir.path().join("store.redb");
+        let to = dir.path().join("db");
         convert_store(&from, &to).unwrap();
         assert!(!to.exists(), "there was nothing to convert");
         let old = redb::Database::create(&from).unwrap();
@@ -108,7 +110,8 @@ mod tests {
     #[test]
     fn a_damaged_store_is_left_alone() {
         let dir = tempfile::tempdir().unwrap();
-        let (from, to) = (dir.path().join("store.redb"), dir.path().join("db"));
+        let from = dir.path().join("store.redb");
+        let to = dir.path().join("db");
         let garbage = b"not a database at all".repeat(1000);
         fs::write(&from, &garbage).unwrap();
         convert_store(&from, &to).unwrap_err();

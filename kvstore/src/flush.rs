@@ -65,7 +65,8 @@ impl Background {
     }
 
     fn work(&self) -> Result<(), FatalError> {
-        let (mut defragmentation, mut rest_until) = (None, Instant::now());
+        let mut defragmentation = None;
+        let mut rest_until = Instant::now();
         while let Some(work) = self.backlog.next(rest_until) {
             match work {
                 Work::Commit(pending) => self.commit(pending)?,

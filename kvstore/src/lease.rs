@@ -236,7 +236,8 @@ mod tests {
 
     #[test]
     fn granting() {
-        let (mut leases, mut batch) = (two_seconds(), Batch::default());
+        let mut leases = two_seconds();
+        let mut batch = Batch::default();
         // (id, ttl, outcome)
         let cases = [
             (0, 10, Err(ApplyError::LeaseNotFound)),
@@ -264,7 +265,8 @@ mod tests {
 
     #[test]
     fn revoking_yields_the_keys_in_order_and_forgets_them() {
-        let (mut leases, mut batch) = (two_seconds(), Batch::default());
+        let mut leases = two_seconds();
+        let mut batch = Batch::default();
         leases.grant(5, 10, &mut batch).unwrap();
         for key in ["b", "c", "a", "aa"] {
             leases.attach(5, key.into());
@@ -287,7 +289,8 @@ mod tests {
 
     #[test]
     fn a_key_moves_between_leases_and_ignores_missing_ones() {
-        let (mut leases, mut batch) = (two_seconds(), Batch::default());
+        let mut leases = two_seconds();
+        let mut batch = Batch::default();
         leases.grant(1, 10, &mut batch).unwrap();
         leases.grant(2, 10, &mut batch).unwrap();
         leases.attach(1, "k".into());
@@ -300,7 +303,8 @@ mod tests {
 
     #[test]
     fn checkpoints_are_remembered_and_written_when_asked() {
-        let (mut leases, mut batch) = (two_seconds(), Batch::default());
+        let mut leases = two_seconds();
+        let mut batch = Batch::default();
         leases.grant(1, 100, &mut batch).unwrap();
         leases.checkpoint(1, 40, false, &mut batch).unwrap();
         leases.checkpoint(3, 40, true, &mut batch).unwrap();
@@ -336,7 +340,8 @@ mod tests {
         /// After any steps both maps agree, and the rows match the table.
         #[test]
         fn both_directions_agree(steps in proptest::collection::vec((0u8..5, 1i64..4, 0u8..4), 0..60)) {
-            let (mut leases, mut batch) = (two_seconds(), Batch::default());
+            let mut leases = two_seconds();
+            let mut batch = Batch::default();
             for (step, id, key) in steps {
                 let key = Bytes::from(vec![key]);
                 match step {

@@ -321,7 +321,8 @@ impl Membership {
         }
         let Context { member, is_promote } =
             json::parse_context(&change.context).map_err(|error| malformed(error.to_string()))?;
-        let (urls, learner) = (member.peer_urls.clone(), member.is_learner);
+        let urls = member.peer_urls.clone();
+        let learner = member.is_learner;
         let event = if updates {
             self.free_urls(id, &urls)?;
             MembershipEvent::Updated { id, urls }

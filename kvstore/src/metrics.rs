@@ -280,7 +280,8 @@ impl StoreMetrics {
         let mut labelled = self.labelled.lock();
         let peers = membership.members().map(|member| member.id.0).collect();
         let known = |remote: u64| {
-            let (local, remote) = (local.to_string(), MemberId(remote).to_string());
+            let local = local.to_string();
+            let remote = MemberId(remote).to_string();
             let labels = [("Local", &local[..]), ("Remote", &remote)];
             KNOWN_PEERS.gauge(&self.recorder, &labels)
         };

@@ -156,7 +156,8 @@ impl Reader {
     /// # Errors
     /// Returns `FutureRevision` or `Compacted` if the requested revision cannot be read.
     pub fn defer_range(&self, request: &RangeRequest) -> Result<Deferred, ApplyError> {
-        let (published, mut reads) = (self.shared.load(), Reads::within(0));
+        let published = self.shared.load();
+        let mut reads = Reads::within(0);
         let mut view = published.state.keyspace.view(request.revision);
         let end = Revision::after(view.current);
         let response = reads.range(&mut view, end, request);
@@ -228,7 +229,8 @@ impl Reader {
     /// # Errors
     /// See [`range`](Self::range).
     pub fn defer_txn(&self, request: &TxnRequest) -> Result<Deferred, ApplyError> {
-        let (published, mut reads) = (self.shared.load(), Reads::within(0));
+        let published = self.shared.load();
+        let mut reads = Reads::within(0);
         let mut view = published
             .state
             .keyspace

@@ -87,7 +87,8 @@ const HEADER: u32 = 100;
 const PREFIX_MAX: usize = 2 + 10;
 
 fn encode(field: u32, request: &impl Message, header: &RequestHeader) -> Bytes {
-    let (length, header_length) = (request.encoded_len(), header.encoded_len());
+    let length = request.encoded_len();
+    let header_length = header.encoded_len();
     let mut data = BytesMut::with_capacity(length + header_length + 2 * PREFIX_MAX);
     if field < HEADER {
         embed(field, request, length, &mut data);

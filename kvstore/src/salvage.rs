@@ -150,7 +150,8 @@ impl Survey {
     fn of(remains: &Remains, list: u64, progress: &mut dyn FnMut(u64)) -> Survey {
         let mut walk = remains.walk();
         let mut small: BTreeMap<Bucket, Batch> = BTreeMap::new();
-        let (mut compacted, mut bytes) = (0, 0);
+        let mut compacted = 0;
+        let mut bytes = 0;
         let mut history = History {
             last: Revision::new(FIRST_REVISION, 0),
             jump: None,
@@ -355,7 +356,8 @@ fn rows_in(gap: &Gap) -> String {
                 let key = key.as_ref();
                 key.map_or(open.into(), |key| format!("\"{}\"", key.escape_ascii()))
             };
-            let (from, to) = (bound(&gap.from, "the first"), bound(&gap.to, "the end"));
+            let from = bound(&gap.from, "the first");
+            let to = bound(&gap.to, "the end");
             format!("{}, from {from} to {to}", content(bucket))
         }
         (None, _) => format!("records in bucket \"{}\"", name.escape_ascii()),

@@ -212,7 +212,8 @@ impl Store {
             return Ok(Applied::nothing(index, self.machine.writer.current));
         }
         self.expect_next(index)?;
-        let (current, compacted) = (self.machine.writer.current, self.machine.writer.compacted);
+        let current = self.machine.writer.current;
+        let compacted = self.machine.writer.compacted;
         let applied = self
             .machine
             .apply(index, data, self.is_awaited.as_deref())?;
@@ -225,7 +226,8 @@ impl Store {
                 published,
             });
         }
-        (self.position.index, self.position.term) = (index, term);
+        self.position.index = index;
+        self.position.term = term;
         self.pending_bytes +=
             data.len() + self.machine.outcome.deleted as usize * DELETED_KEY_BYTES;
         if self.pending_bytes >= HAND_OVER_BYTES {
@@ -314,10 +316,12 @@ impl Store {
     /// Makes applied changes visible to readers and passes them to the flush thread. Blocks while the backlog is full.
     /// Call this after each batch of entries, before responding to clients.
     pub fn publish(&mut self) -> Result<(), FatalError> {
-        let (machine, metrics) = (&mut self.machine, &self.shared.metrics);
+        let machine = &mut self.machine;
+        let metrics = &self.shared.metrics;
         machine.clock.pause();
         metrics.changed(&std::mem::take(&mut machine.changes));
-        let (current, compacted) = (machine.writer.current, machine.writer.compacted);
+        let current = machine.writer.current;
+        let compacted = machine.writer.compacted;
         failpoint!("beforeWritebackBuf");
         for step in self.steps.drain(..) {
             machine.state.keyspace.publish(step.current, step.compacted);
@@ -342,7 +346,8 @@ impl Store {
     }
 
     fn hand_over(&mut self) {
-        let (batch, jobs) = (&mut self.machine.batch, &mut self.machine.jobs);
+        let batch = &mut self.machine.batch;
+        let jobs = &mut self.machine.jobs;
         if self.handed_over == self.position.index && batch.is_empty() && jobs.is_empty() {
             return;
         }

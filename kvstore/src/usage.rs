@@ -55,12 +55,11 @@ pub fn of_store_by(
 ) -> Result<SpaceResponse, ApplyError> {
     let keyspace = reader.keyspace();
     let pinned = keyspace.view(0);
-    let (mut report, mut open) = (
-        Report::new(prefix.len(), groups, size),
-        OpenGroups::default(),
-    );
+    let mut report = Report::new(prefix.len(), groups, size);
+    let mut open = OpenGroups::default();
     // The groups of one directory are closed consecutively.
-    let (mut directory, mut sum) = (Vec::new(), Sizes::default());
+    let mut directory = Vec::new();
+    let mut sum = Sizes::default();
     let mut close = |report: &mut Report, name: &[u8], sizes| {
         let parent = report.add_group(name, sizes);
         if parent != directory {
@@ -88,10 +87,8 @@ pub fn of_store_by(
 /// all matching keys in memory.
 pub fn of_file(path: &Path, prefix: &[u8], groups: usize) -> Result<SpaceResponse, OfflineError> {
     let file = measure(path, prefix)?;
-    let (mut report, mut sums) = (
-        Report::new(prefix.len(), groups, Sizes::bytes),
-        SizesByName::default(),
-    );
+    let mut report = Report::new(prefix.len(), groups, Sizes::bytes);
+    let mut sums = SizesByName::default();
     for (key, sizes) in file.keys.iter() {
         report.add_key(key, sizes);
         *sums.entry(group_below(key, prefix.len())) += sizes;

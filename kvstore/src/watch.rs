@@ -304,7 +304,8 @@ impl WatchStream {
             };
             self.push(watch_id, revision, content, wakers);
             if let Ok((id, interval)) = chosen {
-                let (start, compacted) = (request.start_revision, keyspace.compacted());
+                let start = request.start_revision;
+                let compacted = keyspace.compacted();
                 if (1..compacted).contains(&start) {
                     registry.streams[self.key as usize].end_compacted(id, compacted, wakers);
                 } else {

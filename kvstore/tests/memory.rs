@@ -78,7 +78,8 @@ fn measure(
         apply(&mut store, internal!(txn = request::txn(puts)));
     }
     store.flush().unwrap();
-    let (hub, reader) = (store.watch_hub(), store.reader());
+    let hub = store.watch_hub();
+    let reader = store.reader();
     hub.limit_revisions(revision_bytes);
     let stream = hub.open();
     let mut watch = request::watch(watched, "z", 0);

@@ -43,7 +43,9 @@ pub(crate) async fn run(arguments: &[String]) -> Outcome<()> {
     let starting = start(MemberId(id.parse()?), dir.into(), members.to_vec());
     let (node, reader) = raft.handle().spawn(starting).await??;
 
-    let (writing, reading, scraped) = (node.clone(), node.clone(), metrics.clone());
+    let writing = node.clone();
+    let reading = node.clone();
+    let scraped = metrics.clone();
     let routes = Router::new()
         .route(
             "/kv/{key}",
@@ -62,7 +64,9 @@ pub(crate) async fn run(arguments: &[String]) -> Outcome<()> {
 }
 
 async fn start(id: MemberId, dir: PathBuf, members: Vec<String>) -> Outcome<(KvNode, Reader)> {
-    let (node_id, cluster_id, snap) = (id, ClusterId(1), dir.join("snap"));
+    let node_id = id;
+    let cluster_id = ClusterId(1);
+    let snap = dir.join("snap");
     std::fs::create_dir_all(&snap)?;
     let options = DurableLogOptions::new(Arc::new(RealDisk), dir.join("wal"), snap.clone());
     let mut log = DurableLog::open_or_create(
@@ -74,7 +78,8 @@ async fn start(id: MemberId, dir: PathBuf, members: Vec<String>) -> Outcome<(KvN
     )?;
     let store = Store::open(StoreConfig::new(snap.join("db")))?;
 
-    let (mut config, received) = (TransportConfig::new(id, cluster_id), snap.clone());
+    let mut config = TransportConfig::new(id, cluster_id);
+    let received = snap.clone();
     config.snapshot_sink = Arc::new(SnapDir::new(&snap, &config.recorder));
     let transport = NodeTransport::start(config, move |snapshot| {
         let file = received.join(SnapDir::file_name(snapshot.index()));
@@ -83,7 +88,8 @@ async fn start(id: MemberId, dir: PathBuf, members: Vec<String>) -> Outcome<(KvN
     let mut first_members = Vec::new();
     for (number, address) in (1..).zip(members) {
         let mut member = membership::Member::default();
-        (member.id, member.peer_urls) = (MemberId(number), vec![format!("http://{address}")]);
+        member.id = MemberId(number);
+        member.peer_urls = vec![format!("http://{address}")];
         match member.id == id {
             true => _ = transport.peers().listen(address).await?,
             false => transport.peers().add_peer(member.id, &member.peer_urls)?,
@@ -93,16 +99,21 @@ async fn start(id: MemberId, dir: PathBuf, members: Vec<String>) -> Outcome<(KvN
     if log.is_empty() {
         log.bootstrap(&first_members)?;
     }
-    let (mut config, reader) = (NodeConfig::new(id, cluster_id), store.reader());
+    let mut config = NodeConfig::new(id, cluster_id);
+    let reader = store.reader();
     // Deliberately low, so that you can see snapshots happen.
-    (config.snapshot_count, config.catch_up_entries) = (100, 10);
+    config.snapshot_count = 100;
+    config.catch_up_entries = 10;
     let node = transport.start_node(config, log, Machine { store, snap })?;
     Ok((node, reader))
 }
 
 async fn write(node: KvNode, Path(key): Path<String>, value: Bytes) -> Outcome<Bytes> {
-    let (mut header, mut put) = (RequestHeader::default(), PutRequest::default());
-    (header.id, put.key, put.value) = (raft_node::request_id(), key.into(), value);
+    let mut header = RequestHeader::default();
+    let mut put = PutRequest::default();
+    header.id = raft_node::request_id();
+    put.key = key.into();
+    put.value = value;
     let entry = Request::Put(put).encode(&header);
     node.propose(header.id, entry).await??;
     metrics::counter!("store_puts_total").increment(1);
@@ -142,7 +153,8 @@ impl StateMachine for Machine {
         Some((applied.request_id?, applied.outcome.map(drop)))
     }
     fn conf_change(&mut self, at: &Entry, new: &ConfChange) -> ConfChangeVerdict<Self::Response> {
-        let (accepted, response) = (self.store.conf_change(at.index, new).is_ok(), Ok(()));
+        let accepted = self.store.conf_change(at.index, new).is_ok();
+        let response = Ok(());
         ConfChangeVerdict { accepted, response }
     }
     fn set_conf_state(&mut self, index: u64, term: u64, state: ConfState) {

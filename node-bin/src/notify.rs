@@ -40,7 +40,8 @@ pub(crate) async fn ready(running: &Running) {
 
 /// Describes what a starting member is waiting for.
 fn missing(running: &Running) -> String {
-    let (member, gate) = (&running.member, &running.gate);
+    let member = &running.member;
+    let gate = &running.gate;
     let voters = member.voters();
     let silent = voters.iter().filter(|voter| voter.connected.is_none());
     let silent: Vec<String> = silent

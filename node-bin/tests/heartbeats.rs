@@ -65,7 +65,8 @@ impl GapMeter {
         let silence = Arc::new(Mutex::new(Silence::new()));
         let shared = Arc::clone(&silence);
         let gate = move |_| {
-            let (silence, is_watched) = (Arc::clone(&shared), Cell::new(false));
+            let silence = Arc::clone(&shared);
+            let is_watched = Cell::new(false);
             async move |step: Step<'_>| {
                 match step {
                     // Heartbeats use the message stream.
@@ -156,7 +157,8 @@ impl Load {
             let endpoint = tonic::transport::Endpoint::from_shared(url(port)).unwrap();
             let channel = endpoint.connect().await.unwrap();
             for _ in 0..self.count.div_ceil(CONNECTIONS) {
-                let (channel, request) = (channel.clone(), self.request.clone());
+                let channel = channel.clone();
+                let request = self.request.clone();
                 let path = self.method.parse().unwrap();
                 calls.spawn(async move {
                     let mut client =

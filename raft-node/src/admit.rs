@@ -174,7 +174,8 @@ fn append(message: &Message, view: &View<'_>) -> Result<(), DropReason> {
     if (message.index == 0) != (message.log_term == 0) || message.log_term > message.term {
         return Err(DropReason::InvalidEntries);
     }
-    let (mut index, mut term) = (message.index, message.log_term);
+    let mut index = message.index;
+    let mut term = message.log_term;
     for entry in &message.entries {
         index += 1;
         if entry.index != index || entry.term < term.max(1) || entry.term > message.term {

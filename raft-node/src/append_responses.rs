@@ -64,7 +64,8 @@ mod tests {
             message(T::AppendResponse, 2, 5),
         ]);
         let left: Vec<_> = left.iter().map(|m| (m.to, m.msg_type, m.index)).collect();
-        let (ack, beat) = (T::AppendResponse as i32, T::HeartbeatResponse as i32);
+        let ack = T::AppendResponse as i32;
+        let beat = T::HeartbeatResponse as i32;
         assert_eq!(left, [(2, beat, 0), (3, ack, 1), (2, ack, 5)]);
     }
 

@@ -140,7 +140,8 @@ impl Driver {
         let mut election = Election::new(cx.config.seed, cx.config.election_ticks);
         let nonce = election.nonce();
         election.restore_timeout(&mut cx.raw.raft);
-        let (config, log) = (&cx.config, cx.raw.store());
+        let config = &cx.config;
+        let log = cx.raw.store();
         Ok(Driver {
             proposer: Proposer::new(nonce),
             reads: ReadIndex::new(config.id, nonce, config.read_retry, config.request_timeout),

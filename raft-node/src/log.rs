@@ -159,7 +159,8 @@ impl Log {
 
     /// Describes an out-of-range append or compaction, which indicates a bug in raft-rs or the driver.
     fn gap(&self, action: &str, index: u64) -> String {
-        let (first, last) = (self.first(), self.last());
+        let first = self.first();
+        let last = self.last();
         format!("{action} at index {index} is outside the Raft log's range [{first}, {last}]")
     }
 }

@@ -171,7 +171,8 @@ impl<R: Send + 'static> Node<R> {
         if change.kind().is_none() {
             return Err(ProposeError::InvalidConfChange(change.change_type));
         }
-        let (kind, data) = (EntryType::ConfChange, change.encode_gogo());
+        let kind = EntryType::ConfChange;
+        let data = change.encode_gogo();
         self.submit(change.id, kind, data, term, Space::NotNeeded)
             .await
     }
@@ -317,7 +318,8 @@ impl<R: Send + 'static> Node<R> {
     /// A member that is [behind](Health::Behind) declines the transfer. After a failed transfer, add its target to
     /// `excluded` and try again.
     pub async fn successor(&self, excluded: &[MemberId]) -> Option<MemberId> {
-        let ((reply, waiting), excluded) = (oneshot::channel(), excluded.to_vec());
+        let (reply, waiting) = oneshot::channel();
+        let excluded = excluded.to_vec();
         self.event(Event::Successor { excluded, reply });
         waiting.await.unwrap_or_default()
     }

@@ -50,7 +50,8 @@ pub(crate) fn assemble<S: StateMachine, T: Transport<S::Image>>(
     let Initial { log, applied } = recover(storage.contents, &mut machine)?;
     let log_end = (log.term_at(log.last()).unwrap_or_default(), log.last());
 
-    let (sender, removals) = (transport.clone(), transport.clone());
+    let sender = transport.clone();
+    let removals = transport.clone();
     let send: SendMessages = Arc::new(move |messages| {
         observe(expected.node_id, || Step::Sending(&messages));
         sender.send(messages);

@@ -144,7 +144,8 @@ impl<R> WalLoop<R> {
 /// tasks stay queued in order. Other kinds of tasks may overtake them, because those tasks free space.
 fn persist(store: &mut LogStore, tasks: &mut Vec<WalTask>) -> Result<Durable, DurableLogError> {
     let mut durable = Durable::default();
-    let (mut sync, mut newest) = (false, None);
+    let mut sync = false;
+    let mut newest = None;
     let mut waiting = Vec::new();
     for task in tasks.drain(..) {
         let must_wait = !waiting.is_empty() && matches!(task, WalTask::Ready(_));

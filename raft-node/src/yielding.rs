@@ -110,11 +110,13 @@ mod tests {
 
     #[test]
     fn short_yields_cause_no_pause() {
-        let (mut policy, mut now) = (YieldPolicy::new(MIN), Instant::now());
+        let mut policy = YieldPolicy::new(MIN);
+        let mut now = Instant::now();
         let often = 10_000;
         assert_eq!(go(&mut policy, &mut now, MEAN_MAX, often).0, often);
         // One in eight takes several time slices.
-        let (short, long) = (Duration::from_micros(300), Duration::from_millis(7));
+        let short = Duration::from_micros(300);
+        let long = Duration::from_millis(7);
         for _ in 0..1000 {
             assert_eq!(go(&mut policy, &mut now, short, 7).0, 7);
             assert_eq!(go(&mut policy, &mut now, long, 1).0, 1);
@@ -123,7 +125,8 @@ mod tests {
 
     #[test]
     fn long_yields_cause_longer_and_longer_pauses() {
-        let (mut policy, mut now) = (YieldPolicy::new(MIN), Instant::now());
+        let mut policy = YieldPolicy::new(MIN);
+        let mut now = Instant::now();
         let slice = Duration::from_millis(3);
         let mut pauses = Vec::new();
         for _ in 0..8 {
@@ -137,7 +140,8 @@ mod tests {
 
     #[test]
     fn pauses_are_short_again_after_a_long_time_of_short_yields() {
-        let (mut policy, mut now) = (YieldPolicy::new(MIN), Instant::now());
+        let mut policy = YieldPolicy::new(MIN);
+        let mut now = Instant::now();
         let slice = Duration::from_millis(3);
         for _ in 0..3 {
             let (_, pause) = go(&mut policy, &mut now, slice, 1000);

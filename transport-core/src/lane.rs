@@ -407,7 +407,8 @@ fn latest<T: Queued>(slot: &mut Option<T>, mut newer: T) -> Pushed {
         *slot = Some(newer);
         return Pushed::Queued;
     };
-    let (old, message) = (held.as_mut(), newer.as_mut());
+    let old = held.as_mut();
+    let message = newer.as_mut();
     if message.term < old.term {
         return Pushed::Merged;
     }

@@ -150,7 +150,8 @@ pub(crate) async fn pump(arguments: &[String]) -> Result<String, Box<dyn Error>>
     let [local, local_url, remote, remote_url, count] = arguments else {
         return Err("usage: message_pump ID URL ID_OF_THE_OTHER URL_OF_THE_OTHER COUNT".into());
     };
-    let (local, remote): (u64, u64) = (local.parse()?, remote.parse()?);
+    let local: u64 = local.parse()?;
+    let remote: u64 = remote.parse()?;
     let address = local_url
         .strip_prefix("http://")
         .ok_or("URLs begin with http://")?;

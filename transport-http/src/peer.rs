@@ -88,7 +88,8 @@ impl Peer {
     ) {
         let PeerContext { id, env, .. } = &*self.context;
         let paused = self.context.is_paused();
-        let (mut msgapp, mut other) = (self.msgapp.is_attached(), self.message.is_attached());
+        let mut msgapp = self.msgapp.is_attached();
+        let mut other = self.message.is_attached();
         while let Some(first) = messages.first().filter(|first| first.to == id.0) {
             let channel_of = |message: &Message| Some(pick(message.route_kind()?, msgapp, other));
             let channel = channel_of(first);

@@ -179,7 +179,8 @@ impl Prober {
         };
         let connection = kept.insert(open);
         let within = self.peer.env.config.read_timeout;
-        let (headers, nothing) = (HeaderMap::new(), Bytes::new());
+        let headers = HeaderMap::new();
+        let nothing = Bytes::new();
         let begun = Instant::now();
         let sent = connection.send(&Method::GET, PROBING_PATH, headers, nothing, within);
         let head = sent.await?;

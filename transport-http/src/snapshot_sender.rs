@@ -102,7 +102,8 @@ impl SnapshotSender {
         cancel: CancellationToken,
     ) {
         let PeerContext { id, env, .. } = &*self.peer;
-        let (total, index) = (snapshot.total_bytes(), snapshot_index(&snapshot.message));
+        let total = snapshot.total_bytes();
+        let index = snapshot_index(&snapshot.message);
         let metrics = env.metrics.snapshot_send(*id);
         tracing::info!(
             "snapshot-index" = index,

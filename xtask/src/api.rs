@@ -46,7 +46,8 @@ pub fn api(since: Option<String>, shows_new: bool) -> Result<()> {
         .unwrap_or_else(|| FIRST_RELEASE.into());
     let commit_of =
         |revision: &str| git(&root, &format!("rev-parse --verify {revision}^{{commit}}"));
-    let (commit, first) = (commit_of(&since)?, commit_of(FIRST_RELEASE)?);
+    let commit = commit_of(&since)?;
+    let first = commit_of(FIRST_RELEASE)?;
     let new = workspace::folder("api")?.join("now");
     describe(&root, &new)?;
     let new = read(&new)?;
@@ -86,7 +87,8 @@ fn check(revision: &str, (old, new): (Facts, Facts), shows_new: bool) -> Result<
     for fact in added.iter().filter(is_shown) {
         println!("+ {fact}");
     }
-    let (all, added) = (old.len(), added.iter().filter(is_documented).count());
+    let all = old.len();
+    let added = added.iter().filter(is_documented).count();
     match broken.len() {
         0 => println!("no change breaks the {all} facts of the API at {revision}; {added} are new"),
         count => {
@@ -98,7 +100,8 @@ fn check(revision: &str, (old, new): (Facts, Facts), shows_new: bool) -> Result<
 
 /// The old facts that must hold and all new ones, with the same names for the same items.
 fn compare(old: &[Value], new: &[Value], holds_hidden: bool) -> (Facts, Facts) {
-    let (old, new) = (Crates::new(old), Crates::new(new));
+    let old = Crates::new(old);
+    let new = Crates::new(new);
     let mut held = facts(&old, &old);
     held.retain(|_, is_hidden| holds_hidden || !*is_hidden);
     (held, facts(&new, &old))
@@ -169,10 +172,8 @@ fn describe(source: &Path, folder: &Path) -> Result<()> {
         .filter(|package| package.is_published)
         .filter_map(|package| Some((package.library?, package.features, package.is_internal)))
         .collect();
-    let (output, partial) = (
-        workspace::target().join("doc"),
-        folder.with_file_name("partial"),
-    );
+    let output = workspace::target().join("doc");
+    let partial = folder.with_file_name("partial");
     // None of these exists before the first run. Cargo runs rustdoc again for a crate whose pages are missing.
     let pages = libraries.iter().map(|(name, ..)| output.join(name));
     for stale in pages.chain([folder.into(), partial.clone()]) {
@@ -197,7 +198,8 @@ fn describe(source: &Path, folder: &Path) -> Result<()> {
     fs::create_dir(&partial).with_context(cannot)?;
     for (name, features, is_internal) in libraries {
         let file = format!("{name}.json");
-        let (json, features) = (workspace::read(&output.join(&file))?, Value::from(features));
+        let json = workspace::read(&output.join(&file))?;
+        let features = Value::from(features);
         let rest = json.strip_prefix('{').unwrap_or_default();
         let json = format!(r#"{{"features":{features},"internal":{is_internal},{rest}"#);
         workspace::write(&partial.join(file), json)?;

@@ -35,7 +35,8 @@ pub fn book() -> Result<()> {
         .map(String::from)
         .collect();
 
-    let (source, html) = (empty_dir("book-source")?, empty_dir("book")?);
+    let source = empty_dir("book-source")?;
+    let html = empty_dir("book")?;
     let mut problems = stage(&files, &source)?;
     let mut build = workspace::program(mdbook);
     build.arg("build").arg(source).arg("--dest-dir").arg(&html);
@@ -110,7 +111,8 @@ fn stage(files: &Paths, dir: &Path) -> Result<Vec<String>> {
 fn full_summary(summary: &str, files: &Paths) -> (String, Vec<String>) {
     let mut unlisted: BTreeSet<_> = files.iter().filter(|file| file.ends_with(".md")).collect();
     unlisted.remove(&format!("{DOCS}SUMMARY.md"));
-    let (mut full, mut problems) = (String::new(), Vec::new());
+    let mut full = String::new();
+    let mut problems = Vec::new();
     for line in summary.lines() {
         let Some((title, rest)) = line.split_once("](") else {
             full += &format!("{line}\n");

@@ -267,11 +267,14 @@ fn grouped() -> Command {
 /// Moves verb and subcommand before all options: clap would refuse `bench --short storms`.
 pub fn verbs_first(mut words: Vec<String>) -> Vec<String> {
     let tree = Verb::command();
-    let (mut command, mut verbs, mut at) = (&tree, 0, 0);
+    let mut command = &tree;
+    let mut verbs = 0;
+    let mut at = 0;
     while let Some(word) = words.get(at) {
         if let Some(verb) = command.find_subcommand(word) {
             words[verbs..=at].rotate_right(1);
-            (command, verbs) = (verb, verbs + 1);
+            command = verb;
+            verbs = verbs + 1;
         } else if word == "--" || !word.starts_with('-') {
             break;
         } else if verbs > 0 && takes_value(command, word) {

@@ -39,7 +39,8 @@ impl fmt::Display for Conclusion {
 /// Concludes from the parts of a workflow, which `parts` names. It passes only if there are some, and each has passed.
 pub fn conclude(all: &[Conclusion], parts: &str) -> Result<()> {
     let count = |wanted| all.iter().filter(|one| **one == wanted).count();
-    let (failed, not_tried) = (count(Conclusion::Failed), count(Conclusion::NotTried));
+    let failed = count(Conclusion::Failed);
+    let not_tried = count(Conclusion::NotTried);
     let passed = count(Conclusion::Passed);
     let counts = format!("{parts}: {passed} passed, {failed} failed, {not_tried} not tried");
     match (failed, not_tried) {

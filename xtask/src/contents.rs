@@ -53,7 +53,8 @@ impl Part {
 
     /// A package in the output of `cargo metadata`.
     fn of_crate(package: &Value) -> Option<Part> {
-        let (name, version) = (package["name"].as_str()?, package["version"].as_str()?);
+        let name = package["name"].as_str()?;
+        let version = package["version"].as_str()?;
         // Old manifests have a slash for OR.
         let licence = package["license"].as_str()?.split('/').map(str::trim);
         let licence = Vec::from_iter(licence).join(" OR ");
@@ -147,7 +148,8 @@ fn find_licences(folder: &Path, found: &mut Vec<PathBuf>) -> std::io::Result<()>
 
 /// The list of parts, and each different text once.
 fn licences(parts: &[Part]) -> Result<String> {
-    let (mut page, mut texts) = (format!("{HEAD}\n"), BTreeMap::<_, BTreeSet<_>>::new());
+    let mut page = format!("{HEAD}\n");
+    let mut texts = BTreeMap::<_, BTreeSet<_>>::new();
     for part in parts {
         let fields = ["/licenses/0/expression", "/author"];
         let fields = fields.map(|path| part.component.pointer(path).and_then(Value::as_str));
@@ -191,7 +193,8 @@ mod tests {
     #[ignore = "needs the registry, for the crates of other systems"]
     fn the_files_name_what_is_linked_and_nothing_of_the_tests() {
         let parts = crates(None).unwrap();
-        let (list, texts) = (cyclone_dx(&parts).to_string(), licences(&parts).unwrap());
+        let list = cyclone_dx(&parts).to_string();
+        let texts = licences(&parts).unwrap();
         assert!(list.contains("pkg:cargo/raft@0.7.0") && list.contains(r#""name":"kvstore""#));
         for absent in ["proptest", "serde_derive", "testkit"] {
             assert!(!list.contains(absent), "{absent}");

@@ -63,7 +63,8 @@ impl Gateway {
         let request = json!({ "create_request": {
             "key": encoded(key), "range_end": encoded(range_end), "start_revision": revision
         } });
-        let (url, body) = (format!("{}watch", self.base), request.to_string());
+        let url = format!("{}watch", self.base);
+        let body = request.to_string();
         let responses = BufReader::new(http_client::open("POST", &url, &[], body, TIMEOUT)?);
         Ok(Watch { responses })
     }

@@ -236,7 +236,8 @@ pub fn layers(revision: Option<String>) -> Result<()> {
 
 /// The imports that do not go down, and in folders without a list those in a circle.
 fn import_problems(orders: &[(&str, &str)], arrows: &BTreeSet<Arrow>) -> Vec<String> {
-    let (mut problems, mut others) = (Vec::new(), Vec::new());
+    let mut problems = Vec::new();
+    let mut others = Vec::new();
     for arrow in arrows {
         if arrow.to == COMPAT {
             problems.push(format!(
@@ -314,7 +315,8 @@ fn feature_problems(whole: &str, part: &str) -> Vec<String> {
             .map(|line| line.trim_end_matches(" (*)"))
             .collect()
     }
-    let (whole, part) = (lines(whole), lines(part));
+    let whole = lines(whole);
+    let part = lines(part);
     let advice = "add what it lacks to the dev-dependencies in xtask/workflows/Cargo.toml";
     part.difference(&whole)
         .map(|package| format!("`xtask test CRATE` would build {package} with fewer features than the workspace; {advice}"))

@@ -25,7 +25,8 @@ pub fn nightly(cli::Nightly { text, long }: cli::Nightly) -> Result<()> {
         ),
         false => (rows::GATE, "nightly/gate"),
     };
-    let (series, names) = (Series::open(folder)?, stages.concat().concat());
+    let series = Series::open(folder)?;
+    let names = stages.concat().concat();
     let counts = |record: Record| {
         let is_current = record.commit.is_some() && record.commit == series.commit;
         record.conclusion == Conclusion::Passed && (long || is_current)

@@ -15,7 +15,8 @@ const LIBRARIES: &str = "transport-core transport-http transport-http-net transp
 
 /// Builds the libraries with all features, then runs the transport's integration tests and its tonic example.
 pub fn check() -> Result<()> {
-    let (root, dir) = (workspace::root(), workspace::folder("oldest")?);
+    let root = workspace::root();
+    let dir = workspace::folder("oldest")?;
     workspace::write(&dir.join("Cargo.toml"), manifest(&root)?)?;
     let cargo = |words| {
         let mut command = workspace::cargo(words);
@@ -44,7 +45,8 @@ pub fn check() -> Result<()> {
 /// Returns the application's `Cargo.toml`. JSON strings and arrays are also valid TOML.
 fn manifest(root: &Path) -> Result<String> {
     let example = root.join("transport-http/examples/tonic");
-    let (mut pinned, mut for_tests) = (BTreeMap::new(), BTreeMap::new());
+    let mut pinned = BTreeMap::new();
+    let mut for_tests = BTreeMap::new();
     for package in [packages(root)?, packages(&example)?].concat() {
         let name = text(&package["name"])?;
         let is_library = LIBRARIES.split(' ').any(|library| library == name);
@@ -119,10 +121,8 @@ fn as_declared(dependency: &Value) -> String {
         Value::Null => format!("version = {}", dependency["req"]),
         path => format!("path = {path}"),
     };
-    let (defaults, features) = (
-        &dependency["uses_default_features"],
-        &dependency["features"],
-    );
+    let defaults = &dependency["uses_default_features"];
+    let features = &dependency["features"];
     format!("{source}, default-features = {defaults}, features = {features}")
 }
 

@@ -88,13 +88,12 @@ impl Series {
 
     fn record(&self, name: &str, line: &str, command: &mut Command) -> Result<()> {
         println!("== {line}");
-        let (commit, begun) = (clean_commit().ok().flatten(), Instant::now());
+        let commit = clean_commit().ok().flatten();
+        let begun = Instant::now();
         let code = run(line, command, &self.file(name, "log"))? as u8;
         let commit = commit.filter(|commit| clean_commit().ok().flatten().as_ref() == Some(commit));
-        let (commit, seconds) = (
-            commit.as_deref().unwrap_or(UNCOMMITTED),
-            begun.elapsed().as_secs(),
-        );
+        let commit = commit.as_deref().unwrap_or(UNCOMMITTED);
+        let seconds = begun.elapsed().as_secs();
         workspace::write(
             &self.file(name, "result"),
             format!("{code} {seconds} {commit} {line}"),

@@ -61,7 +61,9 @@ pub fn test(options: cli::Test) -> Result<()> {
     let build = format!("test --no-run {packages}{targets}");
     let artifacts = workspace::artifacts(&mut workspace::cargo(&build))?;
     let begun = Instant::now();
-    let (mut programs, mut alone, mut left_out) = (Vec::new(), Vec::new(), BTreeMap::new());
+    let mut programs = Vec::new();
+    let mut alone = Vec::new();
+    let mut left_out = BTreeMap::new();
     for program in artifacts.iter().filter_map(Program::new) {
         let mut jobs = Vec::new();
         for (name, need) in program
@@ -124,7 +126,8 @@ fn interleaved<T>(programs: Vec<Vec<T>>) -> Vec<T> {
 
 /// Prints the last lines. `left_out` counts the tests of the second tier that have not run, by their need.
 fn summarize(pool: &Pool, left_out: &BTreeMap<String, usize>, took: Duration) -> Result<()> {
-    let (passed, failed) = (pool.passed, pool.failures.len());
+    let passed = pool.passed;
+    let failed = pool.failures.len();
     println!(
         "\nThe tests took {} s.\n{passed} passed, {failed} failed",
         took.as_secs()

@@ -34,7 +34,8 @@ impl Traffic {
     pub fn start(endpoints: &[String]) -> Traffic {
         let is_over = Arc::<AtomicBool>::default();
         let clients = endpoints.iter().enumerate().map(|(number, url)| {
-            let (gateway, is_over) = (Gateway::new(url), is_over.clone());
+            let gateway = Gateway::new(url);
+            let is_over = is_over.clone();
             thread::spawn(move || run(&gateway, number, &is_over))
         });
         Traffic {
@@ -55,7 +56,9 @@ impl Drop for Traffic {
 }
 
 fn run(gateway: &Gateway, number: usize, is_over: &AtomicBool) {
-    let (begun, value, mut watch) = (Instant::now(), "v".repeat(1000), None);
+    let begun = Instant::now();
+    let value = "v".repeat(1000);
+    let mut watch = None;
     for round in (1..).take_while(|_| !is_over.load(Relaxed)) {
         let key = format!("load/{number}/{}", round % KEYS);
         let mut step = || {

@@ -53,8 +53,10 @@ struct Hint {
 
 /// Runs the workflow. If it fails, it keeps the logs.
 pub fn up(options: cli::Up) -> Result<()> {
-    let (checks, release) = (options.check, options.release);
-    let (has_load, has_backup) = (options.load, options.backup);
+    let checks = options.check;
+    let release = options.release;
+    let has_load = options.load;
+    let has_backup = options.backup;
     println!("building the server; the first time this takes some minutes");
     let server = workspace::build_server_with(if release { "release" } else { "dev" })?;
     let begun = Instant::now();
@@ -150,7 +152,8 @@ fn backup_hints(server: &Path, url: &str, member: &Member) -> Result<[Hint; 2]> 
         member.name,
         table.trim_end(),
     );
-    let (server, url) = (quoted(server.display()), quoted(url));
+    let server = quoted(server.display());
+    let url = quoted(url);
     let file = quoted(member.data_dir.with_file_name("out.db").display());
     Ok([
         Hint {
@@ -169,7 +172,8 @@ fn backup_hints(server: &Path, url: &str, member: &Member) -> Result<[Hint; 2]> 
 /// Puts a key at each member and reads it at all members.
 fn put_and_get(gateways: &[Gateway]) -> Result<()> {
     for (writer, gateway) in gateways.iter().enumerate() {
-        let (key, value) = (format!("up/{writer}"), format!("put via member {writer}"));
+        let key = format!("up/{writer}");
+        let value = format!("put via member {writer}");
         gateway.put(&key, &value)?;
         for (reader, gateway) in gateways.iter().enumerate() {
             let found = gateway.get(&key)?;
@@ -217,7 +221,8 @@ fn print_endpoints(cluster: &Cluster) {
 
 /// The server's program is also `etcdctl`.
 fn client_hints(server: &Path, cluster: &Cluster) -> Vec<Hint> {
-    let (server, endpoints) = (quoted(server.display()), cluster.endpoints());
+    let server = quoted(server.display());
+    let endpoints = cluster.endpoints();
     let etcdctl = |purpose, member: usize, words, prints| Hint {
         purpose,
         line: format!("{server} etcdctl --endpoints {} {words}", endpoints[member]),
@@ -314,7 +319,8 @@ fn has_streams(
 ) -> Result<()> {
     let scrape = http_client::get(&format!("{client_url}/metrics"))?;
     let sum = |metric| scrape::sum(&scrape, metric).unwrap_or_default();
-    let (attached, expected) = (sum("rafthttp_stream_attached"), 2 * (MEMBERS - 1));
+    let attached = sum("rafthttp_stream_attached");
+    let expected = 2 * (MEMBERS - 1);
     ensure!(
         attached == expected as f64,
         "{name} has {attached} outgoing streams attached, not {expected}"

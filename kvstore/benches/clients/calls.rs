@@ -66,7 +66,9 @@ pub(crate) async fn run(load: Load) -> Outcome<Value> {
             shared.unary(PUT, first).await?;
         }
         for at in 0..load.clients_per_connection {
-            let (shared, value, range) = (shared.clone(), value.clone(), range.clone());
+            let shared = shared.clone();
+            let value = value.clone();
+            let range = range.clone();
             if let Operation::Put = load.operation {
                 let key = move |call| format!("bench/{connection}/{at}/{}", call % 1000);
                 clients.put(shared, value, key);
@@ -107,11 +109,13 @@ pub(crate) async fn burst(load: Burst) -> Outcome<Value> {
         connections.push(Connection::open(url, None).await?);
     }
     println!("measuring");
-    let (begun, value) = (Instant::now(), Bytes::from(vec![b'v'; load.value_bytes]));
+    let begun = Instant::now();
+    let value = Bytes::from(vec![b'v'; load.value_bytes]);
     let mut clients = JoinSet::<Outcome>::new();
     for (connection, shared) in connections.iter().enumerate() {
         for at in 0..load.clients_per_connection {
-            let (shared, value) = (shared.clone(), value.clone());
+            let shared = shared.clone();
+            let value = value.clone();
             clients.spawn(async move {
                 for call in 0..load.puts_per_client {
                     let key = format!("burst/{connection}/{at}/{}", call % load.keys_per_client);

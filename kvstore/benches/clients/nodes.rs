@@ -116,7 +116,8 @@ async fn measure(load: Load) -> Outcome<Value> {
         schedule: Mutex::new(schedule),
         begun: Instant::now(),
     });
-    let (mut callers, mut watchers) = (JoinSet::new(), JoinSet::new());
+    let mut callers = JoinSet::new();
+    let mut watchers = JoinSet::new();
     for (connection, watch) in connections.iter().zip(watches) {
         for _ in 0..kubelets.load.callers_per_connection {
             callers.spawn(kubelets.clone().renew(connection.clone()));
@@ -139,7 +140,8 @@ async fn measure(load: Load) -> Outcome<Value> {
 impl Kubelets {
     /// Renews leases until no update is left. Returns the latencies. A value begins with the time of its update.
     async fn renew(self: Arc<Self>, connection: Connection) -> Outcome<Vec<Duration>> {
-        let (mut latencies, mut value) = (Vec::new(), vec![b'v'; self.load.value_bytes]);
+        let mut latencies = Vec::new();
+        let mut value = vec![b'v'; self.load.value_bytes];
         loop {
             let Some(Lease { key, revision, .. }) = self.schedule.lock().take() else {
                 return Ok(latencies);
@@ -166,7 +168,8 @@ impl Kubelets {
         while delays.len() < self.load.updates {
             let each = |received: &Bytes, message: &[u8]| {
                 let response = WatchResponse::decode(received.slice_ref(message));
-                let (response, now) = (response.map_err(error_text)?, self.begun.elapsed());
+                let response = response.map_err(error_text)?;
+                let now = self.begun.elapsed();
                 if response.canceled {
                     return Err("the watch was canceled".into());
                 }
@@ -195,8 +198,10 @@ async fn all_times(mut tasks: JoinSet<Outcome<Vec<Duration>>>) -> Outcome<Vec<Du
 fn key(node: u64, nodes: u64) -> String {
     let pools = nodes.div_ceil(POOL_NODES);
     let scrambled = |number: u64| number.wrapping_mul(0x9e37_79b9) as u32;
-    let (pool, within) = (node % pools, node / pools);
-    let (group, suffix) = (scrambled(pool + 1), scrambled(within) as u16);
+    let pool = node % pools;
+    let within = node / pools;
+    let group = scrambled(pool + 1);
+    let suffix = scrambled(within) as u16;
     format!("{FIRST_KEY}gke-production-pool-{pool}-{group:08x}-{suffix:04x}")
 }
 

@@ -37,11 +37,13 @@ pub(crate) async fn run(load: Load) -> Outcome<Value> {
     let value = Bytes::from(vec![b'w'; load.value_bytes]);
     let period = Duration::from_secs(1) / PUTS_PER_CLIENT_AND_SECOND;
     let count = load.puts_per_second / PUTS_PER_CLIENT_AND_SECOND;
-    let (successes, mut clients) = (Arc::new(AtomicU64::new(0)), JoinSet::<()>::new());
+    let successes = Arc::new(AtomicU64::new(0));
+    let mut clients = JoinSet::<()>::new();
     println!("measuring");
     let begun = Instant::now();
     for number in 0..count {
-        let (url, mut connection) = (load.url.clone(), connection.clone());
+        let url = load.url.clone();
+        let mut connection = connection.clone();
         let request = put(format!("writer/{number}").into(), value.clone());
         let mut ticks = tokio::time::interval_at((begun + period * number / count).into(), period);
         let successes = successes.clone();

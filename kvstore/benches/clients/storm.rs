@@ -103,7 +103,8 @@ pub(crate) async fn run(load: Load) -> Outcome<Value> {
         failed: AtomicU64::new(0),
         last_error: Mutex::default(),
     });
-    let (load, mut connections) = (&crowd.load, JoinSet::new());
+    let load = &crowd.load;
+    let mut connections = JoinSet::new();
     println!("measuring");
     let begun = Instant::now();
     for number in 0..if load.gateway {
@@ -159,9 +160,11 @@ impl Crowd {
     /// Runs the clients of one connection until it ends.
     async fn call_grpc(self: &Arc<Crowd>, number: usize) -> Outcome {
         let connection = Connection::over(&self.load.url, self.connect().await?).await?;
-        let (each, mut clients) = (self.load.clients_per_connection, JoinSet::new());
+        let each = self.load.clients_per_connection;
+        let mut clients = JoinSet::new();
         for client in number * each..(number + 1) * each {
-            let (crowd, connection) = (Arc::clone(self), connection.clone());
+            let crowd = Arc::clone(self);
+            let connection = connection.clone();
             let Call { path, body } = self.calls[client % self.calls.len()].clone();
             let is_last = !matches!(self.load.work, Work::Watch);
             clients.spawn(async move {
@@ -248,7 +251,8 @@ fn as_json(work: Work, key: usize) -> Call {
             ("/v3/kv/txn", json!({ "success": reads }))
         }
         Work::Put(bytes) => {
-            let (key, value) = (text(&format!("busy/{key}")), text(&"v".repeat(bytes)));
+            let key = text(&format!("busy/{key}"));
+            let value = text(&"v".repeat(bytes));
             ("/v3/kv/put", json!({ "key": key, "value": value }))
         }
         Work::Watch => {

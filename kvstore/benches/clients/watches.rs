@@ -48,7 +48,8 @@ pub(crate) async fn put_to_event(load: PutToEvent) -> Outcome<Value> {
     let mut watch = Watch::open(&watching, request::watch(&load.key, "", 0), 1).await?;
     let value = vec![b'v'; load.value_bytes];
     let request = put(load.key.clone().into(), value.into());
-    let (mut answers, mut events) = (Vec::new(), Vec::new());
+    let mut answers = Vec::new();
+    let mut events = Vec::new();
     let mut run = async |length_ms| {
         answers.clear();
         events.clear();
@@ -95,7 +96,8 @@ pub(crate) struct FanOut {
 
 /// Runs the load. Returns the number of events during the measurement.
 pub(crate) async fn fan_out(load: FanOut) -> Outcome<Value> {
-    let (events, mut readers) = (Arc::new(AtomicU64::new(0)), JoinSet::<Outcome>::new());
+    let events = Arc::new(AtomicU64::new(0));
+    let mut readers = JoinSet::<Outcome>::new();
     for _ in 0..load.streams {
         let connection = Connection::open(&load.url, None).await?;
         let watcher = request::watch(&load.key, "", 0);
@@ -110,7 +112,8 @@ pub(crate) async fn fan_out(load: FanOut) -> Outcome<Value> {
     let mut clients = Clients::default();
     for _ in 0..load.putters {
         let connection = Connection::open(&load.url, None).await?;
-        let (key, value) = (load.key.clone(), vec![b'v'; load.value_bytes]);
+        let key = load.key.clone();
+        let value = vec![b'v'; load.value_bytes];
         clients.put(connection, value.into(), move |_| key.clone());
     }
     load.span.begin().await;

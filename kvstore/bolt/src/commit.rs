@@ -187,7 +187,8 @@ impl Writer {
         bytes: usize,
     ) -> Result<(), BoltError> {
         let page_size = file.page_size;
-        let (zeros, mut left) = (vec![0; bytes], (bytes / page_size) as u64);
+        let zeros = vec![0; bytes];
+        let mut left = (bytes / page_size) as u64;
         pages.end = pages.end.min(self.reserved_pages(page_size));
         let mut has_written = false;
         while left > 0 && !pages.is_empty() {
@@ -197,7 +198,8 @@ impl Writer {
                 let zeros = &zeros[..len as usize * page_size];
                 let written = file.disk.write(run.start * page_size as u64, zeros);
                 written.map_err(|error| self.failure(error))?;
-                (left, has_written) = (left - len, true);
+                left = left - len;
+                has_written = true;
             }
             pages.start = end;
         }

@@ -170,7 +170,8 @@ impl Database {
             return Err(BoltError::Row);
         }
         let (before, readers) = self.readers.now();
-        let (txid, size) = (before.txid + 1, before.high_water);
+        let txid = before.txid + 1;
+        let size = before.high_water;
         let (ceiling, refusal) = match limit.map(|bytes| bytes / self.file.page_size as u64) {
             Some(limit) if writer.is_held(&self.file, txid, &readers) => {
                 (size.max(limit * HELD_PERCENT / 100), Fit::Held)

@@ -112,7 +112,8 @@ impl Defragmentation {
     /// Chooses the next round. `is_read` is true if an older read view prevents the reuse of pages.
     fn choose(&mut self, database: &Database, is_read: bool) -> Phase {
         let Usage { end, used, free } = database.usage();
-        let (rounds, slack) = (&mut self.rounds, slack(used));
+        let rounds = &mut self.rounds;
+        let slack = slack(used);
         let is_worth = self.waste.gain + self.began_with.saturating_sub(used) >= slack;
         if is_read || (rounds.packings == 0 && !is_worth) {
             self.waste = Waste::none();
@@ -125,7 +126,8 @@ impl Defragmentation {
             rounds.lowerings += 1;
             Phase::Lower(dense..end)
         } else if moves && rounds.slides < SLIDES_MAX && !is_read && (free > slack || has_grown) {
-            (rounds.slides, rounds.lowerings) = (rounds.slides + 1, 0);
+            rounds.slides = rounds.slides + 1;
+            rounds.lowerings = 0;
             // If the start of the file is already dense, leave it in place.
             let from = database.writer.lock().space.after_free_pages(slack / 4);
             Phase::Slide(from..end)
@@ -241,7 +243,8 @@ impl Database {
     }
 
     fn usage(&self) -> Usage {
-        let (writer, page_size) = (self.writer.lock(), self.file.page_size);
+        let writer = self.writer.lock();
+        let page_size = self.file.page_size;
         Usage {
             end: writer.space.high_water(),
             used: writer.sizes(page_size).1 / page_size as u64,
@@ -328,7 +331,8 @@ impl Database {
             (Phase::Lower(_), false) => rounds.lowerings = LOWERINGS_MAX,
             _ => {}
         }
-        (progress.phase, progress.awaited) = (Phase::Settle { commits: 0 }, Some(self.newest()));
+        progress.phase = Phase::Settle { commits: 0 };
+        progress.awaited = Some(self.newest());
     }
 
     /// Repacks the next batch of leaves, as far as the limit on the file's growth allows.
@@ -339,7 +343,8 @@ impl Database {
             self.end_round(progress);
             return Ok(());
         };
-        let (ceiling, is_settled) = (progress.ceiling(self), self.is_settled(progress));
+        let ceiling = progress.ceiling(self);
+        let is_settled = self.is_settled(progress);
         let mut is_too_large = false;
         let packed = self.transact(|txn, before| {
             txn.ceiling = ceiling;

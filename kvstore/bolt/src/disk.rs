@@ -179,7 +179,8 @@ impl Disk for MemoryDisk {
     }
 
     fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
-        let (mut file, at) = (self.0.write(), at as usize);
+        let mut file = self.0.write();
+        let at = at as usize;
         let end = at + bytes.len();
         if end > file.len() {
             file.resize(end, 0);

@@ -133,7 +133,8 @@ impl PageFile {
         if header.pages > 1 {
             // `Header::parse` has already bounded the length.
             bytes.resize(header.pages as usize * self.page_size, 0);
-            let (first, rest) = (at + self.page_size as u64, &mut bytes[self.page_size..]);
+            let first = at + self.page_size as u64;
+            let rest = &mut bytes[self.page_size..];
             self.disk.read(first, rest)?;
         }
         Page::parse(number, header, bytes.into())
@@ -148,7 +149,8 @@ impl PageFile {
         ahead: u64,
         high_water: u64,
     ) -> Result<VecDeque<Page>, BoltError> {
-        let (first, rest) = (places.start, places.skip(1));
+        let first = places.start;
+        let rest = places.skip(1);
         self.read_children(branch, first, rest, ahead, high_water, Self::load)
     }
 
@@ -177,7 +179,8 @@ impl PageFile {
         let first = branch.child(first);
         let mut numbers = vec![first];
         for place in rest {
-            let (before, next) = (numbers[numbers.len() - 1], branch.child(place));
+            let before = numbers[numbers.len() - 1];
+            let next = branch.child(place);
             let is_near = next > before && next - before <= GAP_PAGES_MAX;
             if !is_near || next >= (first + ahead).min(high_water) {
                 break;
@@ -285,7 +288,8 @@ impl<'f> Leaves<'f> {
             }
             // Double the read-ahead each time, so that a short scan reads little more than it needs.
             self.ahead = (self.ahead * 2).min(AHEAD_PAGES_MAX);
-            let (file, rest) = (self.file, *next + 1..end);
+            let file = self.file;
+            let rest = *next + 1..end;
             let leaves = file.fetch_children(branch, *next, rest, self.ahead, self.high_water)?;
             *next += leaves.len();
             if let Some(page) = leaves.iter().map(Fetched::keys).find(|page| !page.is_leaf) {

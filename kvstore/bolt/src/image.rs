@@ -67,7 +67,8 @@ impl Image {
                 self.starts.get_or_init(|| found)
             }
         };
-        let (page_size, end) = (file.page_size as u64, at + buffer.len() as u64);
+        let page_size = file.page_size as u64;
+        let end = at + buffer.len() as u64;
         let offset = |start: &Start| start.number() * page_size;
         let first = starts.partition_point(|start| offset(start) < at);
         // The bytes before the first page that starts in this buffer are either free space or the tail of an earlier
@@ -78,7 +79,8 @@ impl Image {
         let starts = starts[first.saturating_sub(1)..].iter();
         let mut checked = 0;
         for start in starts.take_while(|start| offset(start) < end) {
-            let (number, from) = (start.number(), offset(start));
+            let number = start.number();
+            let from = offset(start);
             let within = from.checked_sub(at).map(|place| &buffer[place as usize..]);
             let mut header = [0; PAGE_HEADER];
             match within.and_then(<[u8]>::first_chunk) {

@@ -75,7 +75,8 @@ impl Lookup<'_, '_> {
             let are_leaves = self.height == Some(depth + 1);
             let ahead = if are_leaves { AHEAD_PAGES_MAX } else { 1 };
             let places = groups[next + 1..].iter().map(|(place, _)| *place);
-            let (first, file) = (groups[next].0, self.file);
+            let first = groups[next].0;
+            let file = self.file;
             for child in file.fetch_children(branch, first, places, ahead, self.high_water)? {
                 let flow = self.below(&child, groups[next].1.clone(), depth + 1)?;
                 if flow.is_break() {

@@ -178,7 +178,8 @@ impl Node {
         for (place, head) in self.heads.iter().enumerate() {
             // Offsets are relative to the element itself.
             let distance = (elements - place * ELEMENT + gap + head.at) as u32;
-            let (key_len, value_len) = (head.key_len as u32, head.value_len as u32);
+            let key_len = head.key_len as u32;
+            let value_len = head.value_len as u32;
             let fields = match head.kind {
                 Kind::Row => [0, distance, key_len, value_len],
                 Kind::Bucket => [IS_BUCKET, distance, key_len, value_len],
@@ -194,7 +195,8 @@ impl Node {
 
     /// Appends the rendered page to `out`, padded to whole pages and with its checksum.
     pub(crate) fn render_pages(&self, number: u64, page_size: usize, out: &mut Vec<u8>) {
-        let (start, pages) = (out.len(), self.pages(page_size));
+        let start = out.len();
+        let pages = self.pages(page_size);
         self.render(number, pages - 1, GAP, out);
         out.resize(start + pages * page_size, 0);
         seal(&mut out[start..]);
@@ -203,7 +205,8 @@ impl Node {
 
 /// Writes the marker and the checksum into the last bytes of a page.
 pub(super) fn seal(page: &mut [u8]) {
-    let (marker, sum) = (page.len() - TRAILER, page.len() - TRAILER / 2);
+    let marker = page.len() - TRAILER;
+    let sum = page.len() - TRAILER / 2;
     page[marker..sum].copy_from_slice(&MARKER.to_le_bytes());
     let crc = crc32c::crc32c(&page[..sum]);
     page[sum..].copy_from_slice(&crc.to_le_bytes());
@@ -257,7 +260,8 @@ impl Packer {
     }
 
     fn has_room(&self, element: &Element<'_>, may_grow: impl FnOnce(usize, usize) -> bool) -> bool {
-        let (node, page_size) = (&self.filling, self.page_size);
+        let node = &self.filling;
+        let page_size = self.page_size;
         let is_leaf = !matches!(element.kind, Kind::Child(_));
         // A branch has at least two children, however long their keys are.
         if node.len() < if is_leaf { 1 } else { 2 } {

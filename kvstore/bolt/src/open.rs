@@ -61,7 +61,8 @@ pub(super) fn open(
     let mut writer = Writer::new(walk.list, reserved, ends);
     // If bbolt stored a freelist, its pages must not be reused yet. After a crash, the meta page that points to them
     // may become the current one again.
-    let (mut space, mut pending) = (walk.space, Vec::new());
+    let mut space = walk.space;
+    let mut pending = Vec::new();
     if newest.freelist != NO_FREELIST {
         let pages = freelist_pages(file, &newest)?;
         if !space.occupy(newest.freelist, pages) {
@@ -277,7 +278,8 @@ fn rows_of(page: &Page, tree: &mut Tree<'_>) -> Result<(), BoltError> {
                 return wrong("too many buckets");
             }
             (Kind::Bucket, Some(list)) => {
-                let (name, value) = (page.shared_key(place), page.shared_value(place));
+                let name = page.shared_key(place);
+                let value = page.shared_value(place);
                 list.push(Bucket::parse(page.number, name, value)?);
             }
         }
@@ -298,7 +300,8 @@ impl OlderPages<'_> {
         let mut roots = Vec::new();
         self.tree(meta.root, 0, &mut |page| {
             for place in 0..page.len() {
-                let (name, value) = (page.shared_key(place), page.shared_value(place));
+                let name = page.shared_key(place);
+                let value = page.shared_value(place);
                 if let Root::Tree(root) = Bucket::parse(page.number, name, value)?.root {
                     roots.push(root);
                 }

@@ -84,7 +84,8 @@ impl Outline {
         let is_near =
             |a: &usize, b: &usize| self.span(*b).start <= self.span(*a).end + GAP_BYTES_MAX;
         for run in places.chunk_by(is_near) {
-            let (from, to) = (self.span(run[0]).start, self.span(run[run.len() - 1]).end);
+            let from = self.span(run[0]).start;
+            let to = self.span(run[run.len() - 1]).end;
             let mut bytes = vec![0; to - from];
             disk.read(number * page_size as u64 + from as u64, &mut bytes)?;
             let bytes = Bytes::from(bytes);

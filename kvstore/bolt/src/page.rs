@@ -243,7 +243,8 @@ impl Page {
 
     /// Binary-searches for a key. Returns `Ok` with its index, or `Err` with the index where it would be inserted.
     pub(crate) fn search(&self, key: &[u8]) -> Result<usize, usize> {
-        let (mut from, mut to) = (0, self.count);
+        let mut from = 0;
+        let mut to = self.count;
         while from < to {
             let middle = from + (to - from) / 2;
             match self.key(middle).cmp(key) {

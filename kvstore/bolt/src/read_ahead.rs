@@ -104,7 +104,8 @@ impl<'f> ReadAhead<'f> {
 
     /// Reads and validates a page.
     pub(crate) fn load(&mut self, number: u64) -> Result<Page, BoltError> {
-        let (page_size, high_water) = (self.file.page_size, self.starts.high_water());
+        let page_size = self.file.page_size;
+        let high_water = self.starts.high_water();
         if self.order.get(self.loaded) != Some(&number) || number < 2 {
             return self.file.load(number, high_water);
         }
@@ -174,7 +175,8 @@ impl<'f> ReadAhead<'f> {
 
     fn prefetch(&self, pages: Range<u64>) {
         let page_size = self.file.page_size as u64;
-        let (start, end) = (pages.start * page_size, pages.end * page_size);
+        let start = pages.start * page_size;
+        let end = pages.end * page_size;
         for at in (start..end).step_by(HINT_BYTES as usize) {
             self.file.disk.prefetch(at, HINT_BYTES.min(end - at));
         }

@@ -232,7 +232,8 @@ impl Walk {
     /// Returns a virtual database file that contains only the pages that this walk visited. The walk must have found no
     /// gaps. Writes to the virtual file are redirected to `scratch`.
     pub fn overlay(&self, scratch: Box<dyn Disk>) -> Result<Overlay, BoltError> {
-        let (file, unreached) = (self.remains.file.clone(), self.unreached.clone());
+        let file = self.remains.file.clone();
+        let unreached = self.unreached.clone();
         Ok(Overlay::over(file, unreached, self.list, scratch)?)
     }
 
@@ -293,7 +294,8 @@ impl Walk {
         if !self.unreached.is_free(number) {
             return Err(damaged(number, "the page is referenced twice"));
         }
-        let (at, mut bytes) = (number * file.page_size as u64, vec![0; file.page_size]);
+        let at = number * file.page_size as u64;
+        let mut bytes = vec![0; file.page_size];
         file.disk.read(at, &mut bytes)?;
         if bytes[..PAGE_HEADER] == [0; PAGE_HEADER] {
             return Err(damaged(number, "the page header is zeroed"));
@@ -303,7 +305,8 @@ impl Walk {
         self.overflow_left = left.ok_or(damaged(number, "too many pages overlap"))?;
         // `Header::parse` has already bounded the length.
         bytes.resize(header.pages as usize * file.page_size, 0);
-        let (second, rest) = (at + file.page_size as u64, &mut bytes[file.page_size..]);
+        let second = at + file.page_size as u64;
+        let rest = &mut bytes[file.page_size..];
         file.disk.read(second, rest)?;
         Page::parse(number, header, bytes.into())
     }

@@ -227,7 +227,8 @@ impl Run {
                 self.may_shrink = true;
             }
             if let Edit::Put(value) = change.edit {
-                let (key, kind) = (change.key, Kind::Row);
+                let key = change.key;
+                let kind = Kind::Row;
                 self.push(txn, Element { key, value, kind })?;
             }
         }

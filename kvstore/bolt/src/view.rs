@@ -127,18 +127,21 @@ impl FileView {
         let Some(Root::Tree(root)) = self.state.root(bucket) else {
             return Ok(());
         };
-        let (page_size, high_water) = (self.file.page_size as u64, self.state.high_water);
+        let page_size = self.file.page_size as u64;
+        let high_water = self.state.high_water;
         // All leaves have the same depth, so only the first one has to be read to recognize the others.
         let mut height = DEPTH_MAX;
         for key in keys {
-            let (mut number, mut depth) = (*root, 0);
+            let mut number = *root;
+            let mut depth = 0;
             while depth < height {
                 let node = self.file.fetch(number, high_water)?;
                 let page = node.keys();
                 if page.is_leaf || page.len() == 0 {
                     height = depth;
                 } else {
-                    (number, depth) = (page.child(page.child_of(key)), depth + 1);
+                    number = page.child(page.child_of(key));
+                    depth = depth + 1;
                 }
             }
             if number < high_water {

@@ -90,7 +90,8 @@ pub(crate) fn decode(data: &Bytes) -> Result<Decoded, EntryError> {
 /// every request type, so initializing and moving it takes longer than the put itself.
 fn put(data: &Bytes) -> Option<Decoded> {
     let mut fields = fields(data);
-    let (put, header) = (fields.next()?.ok()?, fields.next()?.ok()?);
+    let put = fields.next()?.ok()?;
+    let header = fields.next()?.ok()?;
     let ((4, Value::Bytes(put)), (100, Value::Bytes(header)), None) = (
         (put.number, put.value),
         (header.number, header.value),

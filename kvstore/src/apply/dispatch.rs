@@ -169,7 +169,8 @@ impl Machine {
         entry: &mut Applied,
         request: &pb::TxnRequest,
     ) -> Result<Outcome, FatalError> {
-        let (index, mut reads) = (entry.index, self.reads());
+        let index = entry.index;
+        let mut reads = self.reads();
         let mut branches = std::mem::take(&mut self.outcome.branches);
         let response = self.write(|txn| {
             let path = match txn::prepare(txn, request) {
@@ -210,7 +211,8 @@ impl Machine {
         entry: &mut Applied,
         request: &pb::CompactionRequest,
     ) -> Result<pb::CompactionResponse, ApplyError> {
-        let (at, previous) = (request.revision, self.writer.compacted);
+        let at = request.revision;
+        let previous = self.writer.compacted;
         if at <= previous {
             return Err(ApplyError::Compacted);
         }
@@ -289,7 +291,8 @@ impl Machine {
     }
 
     fn alarm(&mut self, request: &pb::AlarmRequest) -> pb::AlarmResponse {
-        let (member, alarm) = (request.member_id, request.alarm);
+        let member = request.member_id;
+        let alarm = request.alarm;
         let active = Arc::make_mut(&mut self.state.alarms);
         let alarms = match AlarmAction::try_from(request.action) {
             Ok(AlarmAction::Get) => {

@@ -24,7 +24,8 @@ const TXN: u64 = 6;
 
 /// Decodes a request with a deeply nested transaction.
 pub(super) fn decode(data: &Bytes) -> Result<InternalRaftRequest, EntryError> {
-    let (mut rest, mut found) = (Vec::new(), None);
+    let mut rest = Vec::new();
+    let mut found = None;
     each_field(data, |field| {
         match field.number {
             TXN => found = Some(txn(&message(data, &field)?, 1)?),

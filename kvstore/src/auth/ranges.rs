@@ -20,7 +20,8 @@ pub(super) struct UserRanges {
 
 impl UserRanges {
     pub(super) fn new<'a>(permissions: impl Iterator<Item = &'a Permission>) -> UserRanges {
-        let (mut read, mut write) = (Vec::new(), Vec::new());
+        let mut read = Vec::new();
+        let mut write = Vec::new();
         for permission in permissions {
             let range = Range::new(&permission.key, &permission.range_end);
             match Type::try_from(permission.perm_type) {

@@ -134,12 +134,14 @@ fn role_delete(role: &str) -> InternalRaftRequest {
 }
 
 fn grant_role(user: &str, role: &str) -> InternalRaftRequest {
-    let (user, role) = (user.to_owned().into(), role.to_owned().into());
+    let user = user.to_owned().into();
+    let role = role.to_owned().into();
     request(|r| r.auth_user_grant_role = Some(AuthUserGrantRoleRequest { user, role }))
 }
 
 fn revoke_role(name: &str, role: &str) -> InternalRaftRequest {
-    let (name, role) = (name.to_owned().into(), role.to_owned().into());
+    let name = name.to_owned().into();
+    let role = role.to_owned().into();
     request(|r| r.auth_user_revoke_role = Some(AuthUserRevokeRoleRequest { name, role }))
 }
 

@@ -156,7 +156,8 @@ impl Backlog {
         pending.batch.ops.append(&mut batch.ops);
         pending.tombstones.append(tombstones);
         pending.bytes += bytes;
-        (pending.position, pending.revision) = (Some(position), revision);
+        pending.position = Some(position);
+        pending.revision = revision;
         pending.jobs.append(jobs);
         // Unless the deadline has moved, the flush thread's timer wakes it.
         if state.policy.due_in(now) != was_due_in {

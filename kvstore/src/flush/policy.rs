@@ -122,7 +122,8 @@ mod tests {
     /// Adds one row at each of these times, and returns the times of the commits in the first minute. All times are in
     /// milliseconds, and multiples of 10.
     fn commits(mut policy: CommitPolicy, changes: impl IntoIterator<Item = u64>) -> Vec<u64> {
-        let (start, mut changes) = (Instant::now(), changes.into_iter().peekable());
+        let start = Instant::now();
+        let mut changes = changes.into_iter().peekable();
         let mut commits = Vec::new();
         for ms in (0..60_000).step_by(10) {
             let now = start + Duration::from_millis(ms);
@@ -195,7 +196,8 @@ mod tests {
 
     #[test]
     fn a_request_covers_only_the_pending_changes_and_takes_no_token() {
-        let (mut policy, now) = (policy(|_| {}), Instant::now());
+        let mut policy = policy(|_| {});
+        let now = Instant::now();
         for _ in 0..2 * BURST {
             policy.request();
             assert_eq!(policy.due_in(now), None);

@@ -74,10 +74,12 @@ impl Answer {
     ) -> Result<usize, ApplyError> {
         deferred.hold.with_view(cancellation, |view| {
             // Ranges are sorted one at a time, so the peak memory for sorting is that of the largest sort.
-            let (mut sorting, mut results) = (0, 0);
+            let mut sorting = 0;
+            let mut results = 0;
             for read in &deferred.reads {
                 let need = sorted::need(view, read)?;
-                (sorting, results) = (need.sorting.max(sorting), results + need.result);
+                sorting = need.sorting.max(sorting);
+                results = results + need.result;
             }
             Ok(sorting + results)
         })
@@ -160,7 +162,8 @@ impl Answer {
         to: &mut Vec<u8>,
         defers: bool,
     ) -> Result<Option<LocatedRows>, ApplyError> {
-        let (begin, bytes) = (to.len(), bytes.max(1));
+        let begin = to.len();
+        let bytes = bytes.max(1);
         if self.bytes_left <= bytes as u64 {
             to.reserve_exact(self.bytes_left as usize);
         }
@@ -224,7 +227,8 @@ impl Part {
                 (*field, rows, batch.is_few, batch.work)
             }
             Part::Listed(field, rows, is_few) => {
-                let (mut batch, mut work) = (Vec::new(), 0);
+                let mut batch = Vec::new();
+                let mut work = 0;
                 while work < room
                     && let Some(row) = rows.pop_front()
                 {

@@ -126,7 +126,8 @@ mod tests {
 
     #[test]
     fn a_pin_lasts_while_its_answer_advances_but_not_for_ever() {
-        let (pins, began) = (Arc::new(AnswerPins::default()), Instant::now());
+        let pins = Arc::new(AnswerPins::default());
+        let began = Instant::now();
         let pin = pins.pin(5, began);
         assert!(pins.holds_any(0..6, began));
         assert!(!pins.holds_any(0..5, began) && !pins.holds_any(6..9, began));

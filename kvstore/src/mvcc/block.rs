@@ -243,7 +243,9 @@ impl Block {
             return None;
         }
         let end = dropped.len().saturating_add(limit);
-        let (mut gone, mut is_simpler, mut next) = (Vec::new(), false, None);
+        let mut gone = Vec::new();
+        let mut is_simpler = false;
+        let mut next = None;
         for place in from..self.len() {
             let Ok(index) = self.records[place].get() else {
                 continue;

@@ -42,7 +42,8 @@ pub(crate) fn compact(
     cancellation: &Pace,
     mut delete: impl FnMut(Batch, usize, bool) -> Result<(), ApplyError>,
 ) -> Result<(), ApplyError> {
-    let (mut resume, mut dropped) = (None, Vec::new());
+    let mut resume = None;
+    let mut dropped = Vec::new();
     loop {
         let limit = ROWS_PER_HOLD.min(GATHERED_MAX - dropped.len());
         resume = keyspace.index.compact(at, resume, limit, &mut dropped);
@@ -110,7 +111,8 @@ mod tests {
         let keyspace = keyspace(1000);
         let at = keyspace.compacted();
         assert!(keyspace.index.raise_floor(at));
-        let (mut deleted, mut batches) = (Vec::new(), Vec::new());
+        let mut deleted = Vec::new();
+        let mut batches = Vec::new();
         let collect = |batch: Batch, rows, is_last| {
             batches.push((rows, is_last));
             deleted.extend(batch.ops.into_iter().filter_map(|op| match op {

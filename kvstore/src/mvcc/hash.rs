@@ -135,7 +135,8 @@ pub(crate) fn hash_backend(
     corruption: &Corruption,
     cancellation: &Pace,
 ) -> Result<u32, ApplyError> {
-    let (mut hash, mut advanced) = (0, Ok(()));
+    let mut hash = 0;
+    let mut advanced = Ok(());
     for bucket in Bucket::ALL {
         hash = crc32c::crc32c_append(hash, bucket.name().as_bytes());
         let scanned = view.scan(bucket, WHOLE, &mut |key, value| {

@@ -145,12 +145,14 @@ impl Index {
         mut advance: impl FnMut(usize) -> Result<(), E>,
     ) -> Result<usize, E> {
         let (first, to) = interval.bounds();
-        let (mut keys, mut resume) = (0, None::<Box<[u8]>>);
+        let mut keys = 0;
+        let mut resume = None::<Box<[u8]>>;
         loop {
             let from = resume.as_deref().map_or(first, Bound::Included);
             let step = self.at(end.main - 1)?.tree.count((from, to), end);
             advance(step.work)?;
-            (keys, resume) = (keys + step.keys, step.resume);
+            keys = keys + step.keys;
+            resume = step.resume;
             if resume.is_none() {
                 return Ok(keys);
             }
@@ -176,9 +178,8 @@ impl Index {
     pub(crate) fn keeps_any(&self, at: i64, or_ends: bool) -> Result<bool, BelowFloor> {
         let mut any = false;
         self.walk(KeyInterval::From(b""), at, |block, place| {
-            let (exists, ends) = (block.at(place, at).is_some(), || {
-                block.history(place).ends_at(at)
-            });
+            let exists = block.at(place, at).is_some();
+            let ends = || block.history(place).ends_at(at);
             any = if or_ends {
                 exists || ends()
             } else {
@@ -358,7 +359,8 @@ mod tests {
         let count = 3 * SCAN_KEYS + 1;
         let index = index_of(count);
         for n in [count, 2 * SCAN_KEYS, SCAN_KEYS, 1, 0] {
-            let (first, end) = (key(0), key(n));
+            let first = key(0);
+            let end = key(n);
             let keys = keys_at(&index, KeyInterval::Between(&first, &end), i64::MAX);
             assert_eq!(keys, (0..n).map(key).collect::<Vec<_>>());
         }
@@ -405,7 +407,8 @@ mod tests {
     }
 
     fn compact_all(index: &Index, at: i64, limit: usize) -> Vec<RowKey> {
-        let (mut dropped, mut resume) = (Vec::new(), None);
+        let mut dropped = Vec::new();
+        let mut resume = None;
         loop {
             resume = index.compact(at, resume, limit, &mut dropped);
             if resume.is_none() {

@@ -132,7 +132,8 @@ mod tests {
             let mut set = KeySet::default();
             let mut plain = Vec::new();
             for _ in 0..pick(12) {
-                let (a, b) = (&keys[pick(keys.len())], &keys[pick(keys.len())]);
+                let a = &keys[pick(keys.len())];
+                let b = &keys[pick(keys.len())];
                 let end: &[u8] = match pick(9) {
                     0..3 => b"",
                     3 => b"\0",

@@ -161,7 +161,9 @@ impl Names {
         if shared < self.prefix_len {
             self.shorten_prefix(shared);
         }
-        let (rest, at, len) = (&name[shared..], self.start(place), self.bytes.len());
+        let rest = &name[shared..];
+        let at = self.start(place);
+        let len = self.bytes.len();
         make_room(&mut self.bytes, rest.len(), GROWTH_BYTES_MIN);
         self.bytes.resize(len + rest.len(), 0);
         self.bytes.copy_within(at..len, at + rest.len());
@@ -185,7 +187,9 @@ impl Names {
             self.heads[place] = head(&bytes[start..]);
             ends.push(bytes.len() as u32);
         }
-        (self.bytes, self.prefix_len, self.ends) = (bytes, to, ends);
+        self.bytes = bytes;
+        self.prefix_len = to;
+        self.ends = ends;
     }
 
     /// Copies the strings at the given ascending indexes into a new list with no spare capacity.
@@ -201,7 +205,8 @@ impl Names {
         let len = prefix_len + rests.clone().map(<[u8]>::len).sum::<usize>();
         let mut bytes = Vec::with_capacity(len);
         let count = rests.clone().count();
-        let (mut ends, mut heads) = (Vec::with_capacity(count), Vec::with_capacity(count));
+        let mut ends = Vec::with_capacity(count);
+        let mut heads = Vec::with_capacity(count);
         bytes.extend_from_slice(&self.bytes[..self.prefix_len]);
         bytes.extend_from_slice(&first[..more]);
         for rest in rests {
@@ -277,7 +282,8 @@ mod tests {
             inserted in proptest::collection::vec(name(), 0..60),
             looked_for in proptest::collection::vec(name(), 1..20),
         ) {
-            let (mut names, mut model) = (Names::default(), BTreeSet::new());
+            let mut names = Names::default();
+            let mut model = BTreeSet::new();
             for name in inserted {
                 let found = names.search(&name);
                 prop_assert_eq!(found.is_ok(), model.contains(&name));

@@ -149,7 +149,8 @@ impl ReadState {
             .map(|(revision, _)| revision.row_key())
             .collect();
         let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
-        let (mut next, mut outcome) = (0, Ok(()));
+        let mut next = 0;
+        let mut outcome = Ok(());
         let read = self.view.get_each(Bucket::Key, &keys, &mut |index, value| {
             if index != next {
                 return ControlFlow::Break(());
@@ -231,12 +232,11 @@ impl ReadState {
         last: i64,
         visit: &mut VisitRow<'_>,
     ) -> Result<(), ApplyError> {
-        let (start, end) = (
-            Revision::new(first, 0),
-            Revision::after(last.min(self.flushed)),
-        );
+        let start = Revision::new(first, 0);
+        let end = Revision::after(last.min(self.flushed));
         if start < end {
-            let (from, to) = (start.row_key(), end.row_key());
+            let from = start.row_key();
+            let to = end.row_key();
             let range = (Bound::Included(&from[..]), Bound::Excluded(&to[..]));
             let mut outcome = Ok(ControlFlow::Continue(()));
             let scanned = self.view.scan(Bucket::Key, range, &mut |key, value| {
@@ -381,7 +381,8 @@ impl Appender {
             sealed: AtomicBool::new(false),
         });
         read_states.add_chunk(chunk.clone());
-        (self.len, self.bytes) = (0, 0);
+        self.len = 0;
+        self.bytes = 0;
         chunk
     }
 }

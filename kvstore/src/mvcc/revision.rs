@@ -138,7 +138,8 @@ mod tests {
             b in (0..i64::MAX, 0..MAX_SUB, any::<bool>()),
         ) {
             let key = |(main, sub, tombstone)| RowKey { revision: Revision::new(main, sub), tombstone };
-            let (a, b) = (key(a), key(b));
+            let a = key(a);
+            let b = key(b);
             prop_assert_eq!(a.cmp(&b), a.to_vec().cmp(&b.to_vec()));
             prop_assert_eq!(RowKey::parse(&a.to_vec()), Some(a));
         }

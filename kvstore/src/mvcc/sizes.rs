@@ -21,16 +21,19 @@ pub(crate) fn each_key(
     cancellation: &Pace,
     mut visit: impl FnMut(&[u8], Sizes),
 ) -> Result<(), ApplyError> {
-    let (mut names, mut sums) = (Vec::new(), Vec::new());
+    let mut names = Vec::new();
+    let mut sums = Vec::new();
     let mut resume = Some(Box::from(prefix));
     while let Some(from) = resume {
-        let (mut budget, mut cut) = (STEP_VERSIONS, None);
+        let mut budget = STEP_VERSIONS;
+        let mut cut = None;
         names.clear();
         resume = index.step(at, |tree| {
             tree.visit(
                 (Bound::Included(&from), Bound::Unbounded),
                 &mut |block, place| {
-                    let (name, start) = (block.names.get(place), names.len());
+                    let name = block.names.get(place);
+                    let start = names.len();
                     if budget == 0 || start >= STEP_NAME_BYTES {
                         cut = Some(name.to_vec().into());
                         return ControlFlow::Break(());
@@ -102,7 +105,8 @@ impl KeySum {
         for (revision, put_bytes) in history.row_lengths(from, at) {
             // This version supersedes the previous one, even if a compaction removes it before the next step.
             sizes.history_bytes += sizes.live_bytes;
-            (sizes.live_bytes, sizes.keys) = (0, 0);
+            sizes.live_bytes = 0;
+            sizes.keys = 0;
             if *budget == 0 {
                 self.next = Some(revision);
                 return;

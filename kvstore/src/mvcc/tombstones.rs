@@ -79,7 +79,8 @@ impl Tombstones {
 
     /// Builds the rows in revision order.
     pub(crate) fn rows(&self) -> impl Iterator<Item = (RowKey, Row)> {
-        let (mut key, mut offset) = (Vec::new(), 0);
+        let mut key = Vec::new();
+        let mut offset = 0;
         let lengths = self.lengths.iter().enumerate();
         lengths.map(move |(index, &(shared, rest))| {
             key.truncate(shared as usize);
@@ -113,7 +114,8 @@ mod tests {
     proptest! {
         #[test]
         fn any_keys_expand_to_ordinary_rows(keys in vec(vec(0u8..2, 1..12), 0..40), first in 0u32..5000) {
-            let (mut run, mut expected) = (Tombstones::new(Revision::new(9, first)), Batch::default());
+            let mut run = Tombstones::new(Revision::new(9, first));
+            let mut expected = Batch::default();
             for (key, sub) in keys.iter().zip(first..) {
                 let revision = Revision::new(9, sub);
                 run.push(revision, key);

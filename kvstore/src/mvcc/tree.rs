@@ -206,13 +206,15 @@ impl Tree {
             Bound::Included(key) | Bound::Excluded(key) => self.place_of(key),
             Bound::Unbounded => (self.shelves.len(), 0),
         };
-        let (mut step, mut next) = (CountStep::default(), Some(first));
+        let mut step = CountStep::default();
+        let mut next = Some(first);
         while let Some(at) = next.filter(|at| *at <= last) {
             if step.work + BLOCK_KEYS_MAX > SCAN_KEYS {
                 step.resume = Some(self.first_key(at));
                 break;
             }
-            let (shelf, block) = (&self.shelves.children()[at.0], self.block(at));
+            let shelf = &self.shelves.children()[at.0];
+            let block = self.block(at);
             // Only the first and the last block can have keys outside the bounds.
             let part = (at == first || at == last).then(|| block.names.places(from, to));
             let part = part.filter(|places| places.len() < block.len());

@@ -37,7 +37,8 @@ pub(crate) fn put(
         true => txn.view().get(&request.key, txn.revision())?,
         false => None,
     };
-    let (mut value, mut lease) = (&request.value, request.lease);
+    let mut value = &request.value;
+    let mut lease = request.lease;
     if ignores(request) {
         let kept = kept.as_ref().ok_or(ApplyError::KeyNotFound)?;
         if request.ignore_value {
@@ -143,7 +144,8 @@ impl Path {
 
     /// Returns the operations on this path in execution order, with nested transactions expanded in place.
     pub(crate) fn operations<'r>(&self, request: &'r TxnRequest) -> Vec<&'r Request> {
-        let (mut nested, mut all) = (self.nested.iter(), Vec::new());
+        let mut nested = self.nested.iter();
+        let mut all = Vec::new();
         for op in self.branch(request).iter().flat_map(|op| &op.request) {
             match op {
                 Request::RequestTxn(txn) => {

@@ -204,7 +204,8 @@ impl<'k> ReadView<'k> {
             return Ok((found.into_iter().take(limit).collect(), count));
         }
         self.check_span(interval)?;
-        let (mut revisions, mut counter) = (Vec::new(), self.counter(limit));
+        let mut revisions = Vec::new();
+        let mut counter = self.counter(limit);
         self.keyspace.index.scan(interval, at, |_, revision| {
             if counter.count < limit {
                 revisions.push(revision);
@@ -246,10 +247,12 @@ impl<'k> ReadView<'k> {
         at: i64,
         (limit, bytes): (usize, usize),
     ) -> Result<usize, ApplyError> {
-        let (mut keys, mut seen) = (0, 0);
+        let mut keys = 0;
+        let mut seen = 0;
         self.index()
             .scan_heads(interval, Revision::after(at), |_, head| {
-                (keys, seen) = (keys + 1, seen + head.shape.bytes as usize);
+                keys = keys + 1;
+                seen = seen + head.shape.bytes as usize;
                 match keys < limit && seen < bytes {
                     true => ControlFlow::Continue(()),
                     false => ControlFlow::Break(()),
@@ -264,7 +267,8 @@ impl<'k> ReadView<'k> {
         interval: KeyInterval<'_>,
         visit: &mut dyn FnMut(&[u8], u64),
     ) -> Result<(), ApplyError> {
-        let (mut key, mut counter) = (Vec::new(), self.counter(usize::MAX));
+        let mut key = Vec::new();
+        let mut counter = self.counter(usize::MAX);
         let end = Revision::after(self.current);
         self.index().scan_heads(interval, end, |name, head| {
             key.clear();
@@ -293,7 +297,8 @@ impl<'k> ReadView<'k> {
         limit: usize,
     ) -> Result<(Vec<KeyValue>, usize), ApplyError> {
         self.check_span(interval)?;
-        let (mut heads, mut counter) = (Vec::new(), self.counter(limit));
+        let mut heads = Vec::new();
+        let mut counter = self.counter(limit);
         let mut incomplete = Vec::new();
         let mut names = KeyBuffer::default();
         let end = Revision::after(at);
@@ -372,7 +377,8 @@ impl<'k> ReadView<'k> {
         }
         let wanted = missing.iter().map(|(revision, _)| *revision).zip(0..);
         self.read_state.each_put(wanted.collect(), &mut |at, row| {
-            let ((revision, place), row) = (missing[at], row.to_bytes());
+            let (revision, place) = missing[at];
+            let row = row.to_bytes();
             self.keyspace.cache.insert(revision, row.clone());
             visit(place, FoundRow::Shared(&row))
         })

@@ -163,7 +163,8 @@ fn check_sum(path: &Path) -> Result<(), OfflineError> {
     if !has_checksum(file.metadata().map_err(io_error("read", path))?.len()) {
         return Ok(());
     }
-    let (mut sum, mut buffer) = (RunningSum::default(), vec![0; READ_BYTES]);
+    let mut sum = RunningSum::default();
+    let mut buffer = vec![0; READ_BYTES];
     loop {
         match uninterrupted(|| file.read(&mut buffer)).map_err(io_error("read", path))? {
             0 => return sum.check(),

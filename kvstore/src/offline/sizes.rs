@@ -29,10 +29,8 @@ pub(crate) fn measure(path: &Path, prefix: &[u8]) -> Result<FileSizes, OfflineEr
     let file = FileView::open(path, CACHE_BYTES).map_err(about(path))?;
     let view: &dyn View = &file;
     let compacted = restore::compacted_revision(view).map_err(damaged(path))?;
-    let (mut keys, mut revision) = (
-        SizesByName::default(),
-        compacted.unwrap_or(0).max(FIRST_REVISION),
-    );
+    let mut keys = SizesByName::default();
+    let mut revision = compacted.unwrap_or(0).max(FIRST_REVISION);
     let scanned = view.each_row(Bucket::Key, WHOLE, |row_key, value| {
         let (Some(at), Some(row)) = (RowKey::parse(row_key), RowHead::parse(value)) else {
             return Err(restore::damaged(row_key));

@@ -28,7 +28,8 @@ pub struct SnapshotStatus {
 /// Reads and validates the entire file, and returns its summary.
 pub fn status(path: &Path) -> Result<SnapshotStatus, OfflineError> {
     let view = FileView::open(path, CACHE_BYTES).map_err(about(path))?;
-    let (mut hash, mut revision) = (0, 0);
+    let mut hash = 0;
+    let mut revision = 0;
     let mut living: HashSet<Box<[u8]>> = HashSet::new();
     for bucket in view.buckets() {
         hash = crc32c::crc32c_append(hash, bucket);

@@ -82,7 +82,8 @@ pub enum Mismatch {
 /// Audits the database behind `reader`, whose last applied entry is `index`. `entries` must be contiguous, and may
 /// extend past `index`.
 pub(super) fn audit(reader: &Reader, index: u64, entries: &[&Entry]) -> Result<Audit, Mismatch> {
-    let (keyspace, rows) = (reader.keyspace(), reader.last_commit());
+    let keyspace = reader.keyspace();
+    let rows = reader.last_commit();
     let steps = Steps::decode(reader, index, entries);
     let history = History {
         keyspace: &keyspace,
@@ -106,7 +107,8 @@ pub(super) fn audit(reader: &Reader, index: u64, entries: &[&Entry]) -> Result<A
 /// Returns whether the auth change in `step` is missing from the database. It is missing if applying it again would
 /// modify the auth state. A request that was originally rejected is rejected again, so it is not reported as missing.
 fn is_lacking(reader: &Reader, step: &Step) -> bool {
-    let (auth, mut batch) = (reader.auth(), Batch::default());
+    let auth = reader.auth();
+    let mut batch = Batch::default();
     let mut again = (*auth).clone();
     let is_accepted = auth.check_admin(&step.user).is_ok()
         && (again.apply((step.index, 0), &step.request, 0, &mut batch)).is_ok();
@@ -176,7 +178,8 @@ impl<'h> History<'h> {
     /// revisions.
     fn span_before(&self, step: &Step, (low, high): Span) -> Result<Option<Span>, ApplyError> {
         let mut left = low..=high;
-        let (mut highest, mut lowest) = (None, None);
+        let mut highest = None;
+        let mut lowest = None;
         while let Some(revision) = highest.is_none().then(|| left.next_back()).flatten() {
             highest = self.before(step, revision)?;
         }
@@ -216,7 +219,8 @@ impl<'h> History<'h> {
     /// Returns whether applying an entry at `revision` may have changed no keys. With an `excuse` of `Gate::Shut`, the
     /// entry only counts as rejected if that is certain. With `Gate::Unknown`, a possible rejection is enough.
     fn is_idle(&self, step: &Step, revision: i64, excuse: Gate) -> Result<bool, ApplyError> {
-        let (mut gate, mut changes) = (step.gate, false);
+        let mut gate = step.gate;
+        let mut changes = false;
         for change in self.chosen(step, revision)? {
             let Change::Put(put) = change else {
                 changes |= !self.live(change.keys(), revision, 1)?.is_empty();
@@ -234,7 +238,8 @@ impl<'h> History<'h> {
     /// Returns whether the rows of `revision` match what the entry would have written.
     fn has_written(&self, step: &Step, revision: i64) -> Result<bool, ApplyError> {
         if let Request::LeaseRevoke(revoke) = &step.request {
-            let (rows, before) = (self.rows_of(revision)?, self.at(revision - 1));
+            let rows = self.rows_of(revision)?;
+            let before = self.at(revision - 1);
             for (at, row) in &rows {
                 let lease = before.get(&row.key, before.current)?.map(|old| old.lease);
                 if !at.tombstone || lease != Some(revoke.id) {

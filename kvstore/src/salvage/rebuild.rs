@@ -103,7 +103,8 @@ impl Rebuilt {
         &self,
         other: &Rebuilt,
     ) -> Result<Option<&'static str>, BackendError> {
-        let (own, its) = (self.non_key_state()?, other.non_key_state()?);
+        let own = self.non_key_state()?;
+        let its = other.non_key_state()?;
         let differing = own.iter().zip(&its).find(|(own, its)| own != its);
         Ok(differing.map(|((name, _), _)| *name))
     }
@@ -113,7 +114,9 @@ impl Rebuilt {
         /// depends on its flags.
         const TTL_MIN_S: i64 = 100;
         let reader = self.store.reader();
-        let (view, auth, leases) = (reader.last_commit(), reader.auth(), reader.leases());
+        let view = reader.last_commit();
+        let auth = reader.auth();
+        let leases = reader.leases();
         let described = |bucket, describe: &dyn Fn(&[u8]) -> String| {
             let mut rows = Vec::new();
             view.each_row(bucket, WHOLE, |name, _| {
@@ -163,7 +166,8 @@ impl Rebuilt {
         let flushed = self.store.flush();
         flushed.map_err(|error| about(BackendError::Other(error.to_string())))?;
         let view = self.store.reader().last_commit();
-        let (mut file, mut sum) = (SnapshotFile::create(path)?, Sha256::new());
+        let mut file = SnapshotFile::create(path)?;
+        let mut sum = Sha256::new();
         let mut buffer = vec![0; view.image_len().min(STEP_BYTES as u64) as usize];
         for at in (0..view.image_len()).step_by(STEP_BYTES) {
             let piece = &mut buffer[..(view.image_len() - at).min(STEP_BYTES as u64) as usize];
@@ -180,7 +184,8 @@ impl Rebuilt {
 /// Returns the configuration for a store that only replays entries. `path` is only used in error messages.
 pub(super) fn settings(path: &Path) -> StoreConfig {
     let mut config = StoreConfig::new(path);
-    (config.backend_cache_bytes, config.row_cache_bytes) = (CACHE_BYTES, CACHE_BYTES);
+    config.backend_cache_bytes = CACHE_BYTES;
+    config.row_cache_bytes = CACHE_BYTES;
     // The quota only affects responses, not the state.
     config.quota_bytes = -1;
     config.hash_compactions = false;
@@ -209,7 +214,9 @@ fn copy_rows(
     progress: &mut dyn FnMut(u64),
 ) -> Result<u64, BackendError> {
     backend.commit(&state.small_rows)?;
-    let (mut batch, mut bytes, mut outcome) = (Batch::default(), 0, Ok(()));
+    let mut batch = Batch::default();
+    let mut bytes = 0;
+    let mut outcome = Ok(());
     let mut add = |key: &[u8], value: &[u8]| {
         progress((key.len() + value.len()) as u64);
         batch.put(Bucket::Key, key.to_vec(), value.to_vec());

@@ -16,7 +16,8 @@ impl Store {
     /// An entry that adds the member `own` is accepted even if that member had been removed. Returns `true` if this
     /// happened. No other member would accept such an entry, so the caller must replace it in the log with a snapshot.
     pub fn apply_alone(&mut self, own: MemberId, entries: &[Entry]) -> Result<bool, FatalError> {
-        let (applied, mut is_readmitted) = (self.position.index, false);
+        let applied = self.position.index;
+        let mut is_readmitted = false;
         for entry in entries.iter().filter(|entry| entry.index > applied) {
             is_readmitted |= self.apply_one_alone(own, entry)?;
         }
@@ -30,7 +31,8 @@ impl Store {
         own: MemberId,
         entry: &Entry,
     ) -> Result<bool, FatalError> {
-        let (index, term) = (entry.index, entry.term);
+        let index = entry.index;
+        let term = entry.term;
         if entry.kind() == Some(EntryType::Normal) {
             self.apply(index, term, &entry.data)?;
             return Ok(false);

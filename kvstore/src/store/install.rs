@@ -89,7 +89,8 @@ impl Store {
         let (machine, threads, _) =
             load(&self.config, backend, &self.shared.metrics, &self.durable)?;
         self.replaced = Some(RetiredKeyspace::new(&self.machine.state.answered));
-        (self.machine, self.threads) = (machine, threads);
+        self.machine = machine;
+        self.threads = threads;
         self.staged = Batch::default();
         self.steps.clear();
         self.pending_bytes = 0;

@@ -167,7 +167,8 @@ impl Registry {
         compacted: i64,
         wakers: &mut Vec<Waker>,
     ) {
-        let (revision, mut canceled) = (oversized.revision, 0);
+        let revision = oversized.revision;
+        let mut canceled = 0;
         let largest = oversized.largest_intervals(|group| round.groups[group as usize].prev_kv);
         for (interval, group) in (0..).zip(&round.groups) {
             let is_large = largest.binary_search(&interval).is_ok();
@@ -278,7 +279,8 @@ impl Registry {
         watcher.next = watcher.next.max(next);
         watcher.overtaken_until = None;
         if watcher.next > delivered {
-            (watcher.sync_state, watcher.reads_alone) = (SyncState::Synced, false);
+            watcher.sync_state = SyncState::Synced;
+            watcher.reads_alone = false;
             self.unsynced -= 1;
         } else {
             self.ready.push_back(watcher.reference(key as usize));

@@ -100,7 +100,8 @@ struct Batches<'a> {
 impl Batches<'_> {
     /// Returns the batches of events from revision `next` onwards, excluding those that `options` filters out.
     fn from(&mut self, next: i64, options: Options) -> &[Arc<EventBatch>] {
-        let (events, hits) = (self.events, self.hits);
+        let events = self.events;
+        let hits = self.hits;
         let before = |hit: &Hit| events[hit.event as usize].revision().main < next;
         let start = hits.partition_point(before);
         let filter = usize::from(options.no_put) | usize::from(options.no_delete) << 1;
@@ -123,12 +124,16 @@ fn batches(
 ) -> Vec<Arc<EventBatch>> {
     let mut batches = Vec::new();
     while let Some(first) = wanted.next() {
-        let (mut last, mut count, mut weight) = (first, 1, events[first].weight());
+        let mut last = first;
+        let mut count = 1;
+        let mut weight = events[first].weight();
         for at in wanted.clone() {
             if weight >= bytes && events[at].revision().main != events[last].revision().main {
                 break;
             }
-            (last, count, weight) = (at, count + 1, weight + events[at].weight());
+            last = at;
+            count = count + 1;
+            weight = weight + events[at].weight();
         }
         let others = wanted.by_ref().take(count - 1);
         let batch = if first + count == last + 1

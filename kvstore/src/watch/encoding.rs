@@ -179,7 +179,8 @@ impl<'a> WatchMessage<'a> {
         match self.content {
             Content::Created => response.created = true,
             Content::Refused(reason) => {
-                (response.created, response.canceled) = (true, true);
+                response.created = true;
+                response.canceled = true;
                 response.cancel_reason = reason.clone();
             }
             Content::Canceled => response.canceled = true,
@@ -316,7 +317,8 @@ mod tests {
             ..events(&[400, 700], fragment)
         };
         for (fragment, parts) in [(false, vec![2]), (true, vec![1, 1])] {
-            let (notification, mut got) = (shared(fragment), Vec::new());
+            let notification = shared(fragment);
+            let mut got = Vec::new();
             for message in notification.messages(&HEADER, 1000).iter() {
                 let mut encoded = Vec::new();
                 message.encode(&mut encoded);

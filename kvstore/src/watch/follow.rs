@@ -37,12 +37,14 @@ pub(super) fn follow(
         return Ok(Some(Step::default()));
     }
     let head = registry.head_on(keyspace);
-    let (delivered, published) = (head.delivered, keyspace.current());
+    let delivered = head.delivered;
+    let published = keyspace.current();
     if delivered >= published {
         return Ok(Some(Step::default()));
     }
     let span = (delivered + 1, head.partly_delivered.unwrap_or(published));
-    let (view, limits) = (keyspace.unpinned_view(), registry.limits_now());
+    let view = keyspace.unpinned_view();
+    let limits = registry.limits_now();
     let watched = (&registry.index, |group| registry.wants_previous(group));
     let unfiltered = Options::default();
     let found = match Piece::read(
@@ -133,7 +135,8 @@ fn read_unlocked(
     keyspace: &Arc<Keyspace>,
     span: (i64, i64),
 ) -> Result<Option<Piece>, ReadError> {
-    let (view, limits) = (keyspace.unpinned_view(), registry.limits_now().step);
+    let view = keyspace.unpinned_view();
+    let limits = registry.limits_now().step;
     let unfiltered = Options::default();
     let read = || Piece::read_rows(&view, None, unfiltered, span, limits, RowSource::Disk);
     let mut piece = MutexGuard::unlocked(registry, read)?;
@@ -220,7 +223,8 @@ impl Registry {
         notifications: usize,
         wakers: &mut Vec<Waker>,
     ) -> Step {
-        let (groups, limits) = (&self.groups, self.limits_now());
+        let groups = &self.groups;
+        let limits = self.limits_now();
         let mut delivery = Delivery {
             watchers: &mut self.watchers,
             streams: &self.streams,
@@ -236,7 +240,8 @@ impl Registry {
             blocked: 0,
         };
         let events = &Events::new(piece.events);
-        let (mut reached, mut partly_delivered) = (piece.reached, None);
+        let mut reached = piece.reached;
+        let mut partly_delivered = None;
         let mut rest = &mut piece.hits[..];
         'deliveries: while !rest.is_empty() {
             let (hits, later) = rest.split_at_mut(delivered_together(events, rest));
@@ -249,7 +254,8 @@ impl Registry {
             for hits in hits.chunk_by(|a, b| a.interval == b.interval) {
                 let members = &groups[hits[0].interval as usize].members;
                 if !delivery.deliver(events, hits, members, SyncState::Synced) {
-                    (reached, partly_delivered) = (span.0 - 1, Some(span.1));
+                    reached = span.0 - 1;
+                    partly_delivered = Some(span.1);
                     break 'deliveries;
                 }
             }

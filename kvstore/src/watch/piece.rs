@@ -129,9 +129,14 @@ impl Piece {
             (RowSource::Disk, None) => LARGE_REVISION_ROWS,
             (RowSource::Disk, Some(_)) => usize::MAX,
         };
-        let (mut events, mut hits) = (Vec::<Event>::new(), Vec::new());
-        let (mut left, mut revision, mut reached) = (limits, first, Some(last));
-        let (mut revision_bytes, mut is_oversized, mut is_too_long) = (0, false, false);
+        let mut events = Vec::<Event>::new();
+        let mut hits = Vec::new();
+        let mut left = limits;
+        let mut revision = first;
+        let mut reached = Some(last);
+        let mut revision_bytes = 0;
+        let mut is_oversized = false;
+        let mut is_too_long = false;
         view.read_state().each_row(first, last, &mut |at, row| {
             let main = at.revision.main;
             if main != revision {
@@ -139,7 +144,8 @@ impl Piece {
                     reached = Some(main - 1);
                     return Ok(ControlFlow::Break(()));
                 }
-                (revision, revision_bytes) = (main, 0);
+                revision = main;
+                revision_bytes = 0;
             }
             if at.revision.sub as usize >= revision_rows_max {
                 reached = None;
@@ -148,7 +154,8 @@ impl Piece {
             left.rows = left.rows.saturating_sub(1);
             let malformed = || view.read_state().damaged(at.revision);
             let head = RowHead::parse(row.as_slice()).ok_or_else(malformed)?;
-            let (event, known) = (events.len() as u32, hits.len());
+            let event = events.len() as u32;
+            let known = hits.len();
             let kind = event_kind(at.tombstone);
             if let Some(index) = index
                 && filters.wants(kind)
@@ -230,7 +237,9 @@ impl Piece {
         limits: PieceLimits,
         source: RowSource,
     ) -> Result<bool, ReadError> {
-        let (mut bytes, mut revision, mut prefetched) = (0, None, 0);
+        let mut bytes = 0;
+        let mut revision = None;
+        let mut prefetched = 0;
         let mut revision_bytes = 0;
         for (next, &at) in (1..).zip(lacking) {
             let main = self.events[at as usize].revision().main;
@@ -286,7 +295,8 @@ impl Piece {
         for hit in &self.hits {
             let event = hit.event as usize;
             let (_, last, count) = spans.entry(hit.interval).or_insert((event, event, 0));
-            (*last, *count) = (event, *count + 1);
+            *last = event;
+            *count = *count + 1;
         }
         let copied = spans.into_values().filter_map(|(first, last, count)| {
             let is_shared = first + count == last + 1 && count > self.events.len() / 2;
@@ -358,7 +368,8 @@ fn count_events(
     filters: Options,
     first: Revision,
 ) -> Result<usize, ApplyError> {
-    let (state, mut count) = (view.read_state(), 0);
+    let state = view.read_state();
+    let mut count = 0;
     state.each_row(first.main, first.main, &mut |at, row| {
         let mut is_watched = false;
         if at.revision >= first

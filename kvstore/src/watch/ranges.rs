@@ -221,7 +221,8 @@ mod tests {
             steps in proptest::collection::vec((any::<bool>(), 0..12_u8, 0..12_u8), 0..200),
             keys in proptest::collection::vec(0..14_u8, 1..8),
         ) {
-            let (mut ranges, mut model) = (Ranges::default(), BTreeMap::new());
+            let mut ranges = Ranges::default();
+            let mut model = BTreeMap::new();
             for (value, (add, start, last)) in steps.into_iter().enumerate() {
                 let known = model.contains_key(&(start, end(last)));
                 prop_assert_eq!(ranges.get(&[start], &end(last)).is_some(), known);

@@ -153,7 +153,8 @@ fn show(notification: &Notification) -> String {
     let header = ResponseHeader::default();
     let messages = notification.messages(&header, usize::MAX);
     let response = messages.iter().next().unwrap().to_pb();
-    let (id, revision) = (response.watch_id, response.header.unwrap().revision);
+    let id = response.watch_id;
+    let revision = response.header.unwrap().revision;
     let said = match &notification.content {
         Content::Created => "created".into(),
         Content::Refused(reason) => format!("refused: {reason}"),

@@ -71,7 +71,8 @@ fn cold_store_after(write: impl FnOnce(&mut Log)) -> (Log, Arc<AtomicUsize>) {
     let mut log = Log::on(backend.clone());
     write(&mut log);
     log.store.close().unwrap();
-    let (entries, store) = (log.entries, Log::on(backend).store);
+    let entries = log.entries;
+    let store = Log::on(backend).store;
     read.store(0, SeqCst);
     (Log { store, entries }, read)
 }
@@ -104,7 +105,8 @@ fn finish(mut answer: Answer, mut sent: Vec<u8>) -> Result<Vec<u8>, ApplyError> 
 
 /// An answer with all keys, its first piece, and the whole response.
 fn begun(reader: &Reader) -> (Answer, Vec<u8>, Vec<u8>) {
-    let (mut answer, mut sent) = (answer(reader, &all()), Vec::new());
+    let mut answer = answer(reader, &all());
+    let mut sent = Vec::new();
     answer.read(PIECE_BYTES, &mut sent).unwrap();
     (answer, sent, reader.range(&all()).unwrap().encode_to_vec())
 }
@@ -254,7 +256,8 @@ fn a_defragmentation_moves_the_rows_of_an_answer_and_frees_all_space() {
 fn an_answer_outlives_one_snapshot_but_not_two() {
     let (mut log, read) = cold_store();
     let reader = log.store.reader();
-    let ((first, sent, whole), (second, ..)) = (begun(&reader), begun(&reader));
+    let (first, sent, whole) = begun(&reader);
+    let (second, ..) = begun(&reader);
     let mut install = || {
         let backend = Arc::new(kvstore::backend::memory::MemoryBackend::default());
         let mut leader = Log::on(backend.clone());
@@ -328,10 +331,12 @@ fn writes_leave_only_the_newest_row_of_a_key_in_the_cache() {
             .range_in_memory(&request::get_at(key, revision))
             .is_some()
     };
-    let (first, deleted) = (log.put("a", "1"), log.put("b", "1"));
+    let first = log.put("a", "1");
+    let deleted = log.put("b", "1");
     log.store.flush().unwrap();
     assert!(is_cached("a", first) && is_cached("b", deleted));
-    let (second, third) = (log.put("a", "2"), log.put("a", "3"));
+    let second = log.put("a", "2");
+    let third = log.put("a", "3");
     log.delete("b", "");
     let again = log.put("b", "2");
     log.store.flush().unwrap();

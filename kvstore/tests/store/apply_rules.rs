@@ -129,7 +129,8 @@ fn the_cluster_version_may_fall_and_the_member_learns_it() {
         |ver: &str| internal!(cluster_version_set = ClusterVersionSetRequest { ver: ver.into() });
     log.ok(set("3.6.0"));
     let applied = log.apply(set("3.5.0"));
-    let (previous, current) = (Some(Version::new(3, 6, 0)), Version::new(3, 5, 0));
+    let previous = Some(Version::new(3, 6, 0));
+    let current = Version::new(3, 5, 0);
     assert_eq!(
         applied.duty,
         Some(Duty::ClusterVersion { previous, current })

@@ -17,10 +17,8 @@ use crate::common::{Log, config};
 fn names_need_not_be_text() {
     let backend = Arc::new(MemoryBackend::default());
     let mut log = Log::on(backend.clone());
-    let (user, role) = (
-        Bytes::from_static(b"\xffu"),
-        Bytes::from_static(b"r\xc0\x80"),
-    );
+    let user = Bytes::from_static(b"\xffu");
+    let role = Bytes::from_static(b"r\xc0\x80");
     // A member of 3.6 logs the addition of a user as header and {name, hashed password}.
     let add = b"\xa2\x06\x02\x08\x07\xe2\x44\x0e\x0a\x02\xffu\x22\x08JDJhJA==";
     let added = log.try_apply_bytes(Bytes::from_static(add)).unwrap();

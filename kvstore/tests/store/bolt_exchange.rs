@@ -111,7 +111,8 @@ fn a_received_database_is_installed_unchanged() {
     let mut other = Store::open(StoreConfig::new(dir.path().join("other"))).unwrap();
     let metadata = raftpb::metadata(27, 2, store.reader().conf_state().as_ref().clone());
     other.install(&received, &metadata).unwrap();
-    let (ours, theirs) = (other.reader(), store.reader());
+    let ours = other.reader();
+    let theirs = store.reader();
     assert_eq!(ours.hash_kv(0).unwrap(), theirs.hash_kv(0).unwrap());
     assert_eq!(ours.hash().unwrap(), theirs.hash().unwrap());
 }

@@ -104,13 +104,13 @@ fn readers_see_whole_revisions_under_load() {
     };
     let mut log = Log::with(config, Arc::new(backend));
     log.ok(internal(txn(round(1))));
-    let (done, compacted) = (
-        Arc::new(AtomicBool::new(false)),
-        Arc::new(AtomicU64::new(0)),
-    );
+    let done = Arc::new(AtomicBool::new(false));
+    let compacted = Arc::new(AtomicU64::new(0));
     let readers: Vec<_> = (0..2)
         .map(|_| {
-            let (reader, done, compacted) = (log.store.reader(), done.clone(), compacted.clone());
+            let reader = log.store.reader();
+            let done = done.clone();
+            let compacted = compacted.clone();
             std::thread::spawn(move || read_on(&reader, &done, &compacted))
         })
         .collect();
@@ -182,13 +182,16 @@ fn a_reader_never_combines_keys_and_permissions_of_different_entries() {
     use prost::Message;
 
     let mut store = Log::new().store;
-    let (reader, done) = (store.reader(), AtomicBool::new(false));
+    let reader = store.reader();
+    let done = AtomicBool::new(false);
     let first = reader.auth().revision();
     let roles = || reader.auth().revision() - first;
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !done.load(Acquire) {
-                let (before, puts, after) = (roles(), reader.revision() as u64 - 1, roles());
+                let before = roles();
+                let puts = reader.revision() as u64 - 1;
+                let after = roles();
                 // Put number n follows 2n - 1 roles and precedes the next one.
                 assert!(
                     2 * puts <= after + 1 && before <= 2 * puts + 1,

@@ -124,7 +124,8 @@ fn show(rows: &Rows) -> String {
 fn the_log_of_go_gives_the_rows_of_go_3_5() {
     let (store, backend) = applied();
     for bucket in Bucket::ALL {
-        let (ours, gos) = (ours(&backend, bucket), gos("bulk.db", bucket));
+        let ours = ours(&backend, bucket);
+        let gos = gos("bulk.db", bucket);
         assert_eq!(show(&ours), show(&gos), "bucket {}", bucket.name());
     }
     let membership = store.reader().membership();
@@ -147,7 +148,8 @@ fn the_log_of_go_gives_the_rows_of_go_3_5() {
 fn the_log_of_go_gives_the_rows_of_go_3_4_except_for_what_it_does_not_know() {
     let (_store, backend) = applied();
     for bucket in Bucket::ALL {
-        let (mut ours, mut gos) = (ours(&backend, bucket), gos("go34.db", bucket));
+        let mut ours = ours(&backend, bucket);
+        let mut gos = gos("go34.db", bucket);
         if bucket == Bucket::AuthUsers {
             // 3.4 does not know the field with the hash and hashes an empty password.
             for (_, row) in ours.iter_mut().chain(&mut gos) {

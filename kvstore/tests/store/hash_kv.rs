@@ -118,7 +118,8 @@ struct Twins {
 
 impl Twins {
     fn new() -> Twins {
-        let (backend, whole_backend) = (Arc::default(), Arc::default());
+        let backend = Arc::default();
+        let whole_backend = Arc::default();
         let quick = || StoreConfig {
             flush_interval: Duration::from_millis(1),
             ..config()
@@ -167,7 +168,8 @@ impl Twins {
     /// Checks every readable revision, except those of compactions, which have stored hashes.
     fn check(&mut self) {
         let history = self.history();
-        let (compact, current) = (self.log.store.reader().compact_revision(), self.current());
+        let compact = self.log.store.reader().compact_revision();
+        let current = self.current();
         for revision in (compact + 1).max(1)..=current {
             let expected = KeyValueHash {
                 hash: answered(&history, compact, revision),
@@ -216,7 +218,8 @@ fn every_revision_has_the_checksum_of_its_rows_while_and_after_they_are_compacte
                         compacted_at = at;
                         twins.check();
                         twins.finish();
-                        let (history, left) = (twins.history(), rows(&twins.backend));
+                        let history = twins.history();
+                        let left = rows(&twins.backend);
                         let expected = compacted(&history, at);
                         assert!(
                             left.iter()
@@ -294,7 +297,8 @@ fn the_last_ten_compactions_keep_their_checksums() {
     }
     let history = twins.history();
     for (n, pair) in points.windows(2).enumerate() {
-        let (previous, at) = (pair[0], pair[1]);
+        let previous = pair[0];
+        let at = pair[1];
         let answer = twins.hash(at);
         if n < 3 {
             assert_eq!(answer, Err(ApplyError::Compacted), "{at}");
@@ -316,7 +320,8 @@ fn hashes_computed_during_compactions_are_right() {
     let hashes = Arc::new(AtomicUsize::new(0));
     let askers: Vec<_> = (0..2)
         .map(|_| {
-            let (reader, done) = (twins.log.store.reader(), done.clone());
+            let reader = twins.log.store.reader();
+            let done = done.clone();
             let hashes = hashes.clone();
             std::thread::spawn(move || {
                 let mut answers = Vec::new();

@@ -42,7 +42,8 @@ fn the_write_buffer_and_the_file_hold_the_same_history() {
     }
     log.store.flush().unwrap();
     let main = log.store.reader().revision() + 1;
-    let (mut operations, mut expected) = (Vec::new(), Vec::new());
+    let mut operations = Vec::new();
+    let mut expected = Vec::new();
     // The first two lengths are on either side of the threshold for packing.
     for keys in [0..1024, 1024..2049, 2049..7000, 7000..9000] {
         let other = format!("put{}", keys.start);
@@ -113,7 +114,8 @@ impl Backend for Stepped {
         };
         self.inner.commit_parts(batch, parts, &|index| {
             thread::sleep(Duration::from_millis(20));
-            let (started, part) = (Instant::now(), part(index));
+            let started = Instant::now();
+            let part = part(index);
             assert!(reader.commit_duration() <= started.elapsed());
             part
         })
@@ -203,7 +205,8 @@ fn a_compaction_batch_may_coincide_with_a_large_delete() {
         // The delete arrives during the first batch, so it is flushed together with the second, which is the last.
         let first = waiting.recv_timeout(DEADLINE).unwrap();
         assert_eq!(log.delete("0", "z"), i64::from(KEYS));
-        let (delete, before) = (log.store.applied().0, crash(&*backend));
+        let delete = log.store.applied().0;
+        let before = crash(&*backend);
         first.send(Fit::Committed).unwrap();
         let last = waiting.recv_timeout(DEADLINE).unwrap();
         let between = crash(&*backend);

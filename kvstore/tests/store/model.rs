@@ -254,13 +254,15 @@ proptest! {
         }
         // Check the whole readable history, also in a store that was built only from the log.
         let twin = Log::new().replay_all(&world.log.entries);
-        let (ours, theirs) = (world.log.store.reader(), twin.store.reader());
+        let ours = world.log.store.reader();
+        let theirs = twin.store.reader();
         for revision in world.compacted.max(1)..=world.model.revision {
             world.check(b"\0", b"\0", world.model.revision - revision, 0);
             if revision >= world.compacted {
                 // One store may return a stored hash, which assumes the previous compaction to be finished. Members
                 // compare only hashes with the same compact revision.
-                let (ours, theirs) = (ours.hash_kv(revision).unwrap().0, theirs.hash_kv(revision).unwrap().0);
+                let ours = ours.hash_kv(revision).unwrap().0;
+                let theirs = theirs.hash_kv(revision).unwrap().0;
                 if ours.compact_revision == theirs.compact_revision {
                     prop_assert_eq!(ours, theirs);
                 } else {

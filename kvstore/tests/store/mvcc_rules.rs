@@ -125,7 +125,8 @@ fn range_limits_filters_and_orders() {
     let log = five();
     let sorted = |target: SortTarget, order: SortOrder| {
         move |r: &mut RangeRequest| {
-            (r.sort_target, r.sort_order) = (target as i32, order as i32);
+            r.sort_target = target as i32;
+            r.sort_order = order as i32;
         }
     };
     use {SortOrder::*, SortTarget::*};

@@ -36,7 +36,8 @@ fn checking_installing_and_opening_each_read_the_file_once() {
     let keys = |store: &Store| store.reader().range(&request::all_keys()).unwrap().kvs;
 
     let ((), checking) = bytes_read(|| prepare_received(&received, &snapshot).unwrap());
-    let (mut store, metadata) = (open(), snapshot.metadata.unwrap());
+    let mut store = open();
+    let metadata = snapshot.metadata.unwrap();
     let ((), installing) = bytes_read(|| store.install_prepared(&received, &metadata).unwrap());
     assert!(keys(&store) == keys(&log.store));
     store.close().unwrap();
@@ -57,7 +58,8 @@ fn a_file_is_renamed_before_it_is_indexed_but_not_before_it_is_validated() {
     log.store.flush().unwrap();
     let dir = tempfile::tempdir().unwrap();
     let [received, db] = ["received", "db"].map(|name| dir.path().join(name));
-    let (image, mut content) = (log.store.image().unwrap(), Vec::new());
+    let image = log.store.image().unwrap();
+    let mut content = Vec::new();
     image.write_to(&mut content).unwrap();
     // The damage stops the indexing, as running out of memory would.
     let value = content.windows(64).position(|it| it == [b'v'; 64]);

@@ -282,7 +282,8 @@ fn a_damaged_page_is_not_sent_and_the_store_goes_on() {
 fn a_reader_tells_that_a_read_has_met_a_damaged_page() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = StoreConfig::new(dir.path().join("db"));
-    (config.backend_cache_bytes, config.row_cache_bytes) = (0, 0);
+    config.backend_cache_bytes = 0;
+    config.row_cache_bytes = 0;
     let mut log = Log {
         store: Store::open(config.clone()).unwrap(),
         entries: Vec::new(),
@@ -291,7 +292,8 @@ fn a_reader_tells_that_a_read_has_met_a_damaged_page() {
     log.store.close().unwrap();
 
     let store = Store::open(config.clone()).unwrap();
-    let (reader, request) = (store.reader(), request::range("key", ""));
+    let reader = store.reader();
+    let request = request::range("key", "");
     assert!(!reader.has_found_corruption());
     let length = std::fs::read(&config.path).unwrap().len();
     std::fs::write(&config.path, vec![0; length]).unwrap();
@@ -323,7 +325,8 @@ fn damage_breaks_only_the_streams_whose_watchers_need_it() {
     // Both get the next event. Only one needs the damaged previous value.
     let hub = log.store.watch_hub();
     let streams = [true, false].map(|prev_kv| {
-        let (stream, mut watch) = (hub.open(), request::watch("key", "", 0));
+        let stream = hub.open();
+        let mut watch = request::watch("key", "", 0);
         watch.prev_kv = prev_kv;
         stream.create(watch, |_, _| Ok(()));
         stream.try_next().unwrap();

@@ -138,7 +138,8 @@ fn a_compaction_beside_an_image_stays_below_the_quota() {
     let mut log = Log::with(config, Arc::new(MemoryBackend::default()));
     let reader = log.store.reader();
     // Each leaf has rows that stay and rows that go, so the compaction copies all of them.
-    let (value, mut revision) = ("v".repeat(1500), 0);
+    let value = "v".repeat(1500);
+    let mut revision = 0;
     while reader.size() < QUOTA * 85 / 100 {
         for _ in 0..20 {
             log.put(&format!("a{revision}"), &value);

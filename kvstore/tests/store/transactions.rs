@@ -59,9 +59,11 @@ fn transactions_deeper_than_the_protobuf_limit_are_applied() {
         let Ok(Response::Txn(response)) = applied.outcome else {
             panic!("{depth}: {:?}", applied.outcome);
         };
-        let (mut level, mut levels) = (&response, 1);
+        let mut level = &response;
+        let mut levels = 1;
         while let Some(response_op::Response::ResponseTxn(inner)) = &level.responses[0].response {
-            (level, levels) = (inner, levels + 1);
+            level = inner;
+            levels = levels + 1;
         }
         assert_eq!(levels, depth);
         assert!(matches!(
@@ -99,7 +101,8 @@ fn up_to_3_6_writes_are_applied_though_what_is_read_beside_them_is_gone_or_to_co
         (9, ApplyError::FutureRevision),
     ] {
         for version in [None, Some("3.5.0"), Some("3.6.0")] {
-            let (mut log, mut others) = (five(), five());
+            let mut log = five();
+            let mut others = five();
             for log in [&mut log, &mut others] {
                 log.compact(3).unwrap();
                 if let Some(version) = version {

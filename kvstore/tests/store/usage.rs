@@ -98,8 +98,9 @@ impl Measured {
     }
 
     fn check(&self, prefix: &str, limit: usize) {
-        let (mut total, mut groups, mut keys) =
-            (Sizes::default(), BTreeMap::new(), BTreeMap::new());
+        let mut total = Sizes::default();
+        let mut groups = BTreeMap::new();
+        let mut keys = BTreeMap::new();
         for (key, sizes) in self.keys.iter().filter(|(key, _)| key.starts_with(prefix)) {
             total += *sizes;
             *groups
@@ -113,7 +114,8 @@ impl Measured {
         assert_rows(&report.groups, groups, prefix.len(), limit);
         assert_largest(&report.keys, keys, 5);
 
-        let (file, mut image) = (tempfile::NamedTempFile::new().unwrap(), Vec::new());
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let mut image = Vec::new();
         reader
             .flushed_image()
             .unwrap()
@@ -217,7 +219,8 @@ fn long_histories_and_long_names_are_measured_in_steps_between_which_writes_proc
 
     let reader = store.log.store.reader();
     let before = usage::of_store(&reader, b"/hot/", 10).unwrap();
-    let (revision, log) = (reader.revision(), Mutex::new(store.log));
+    let revision = reader.revision();
+    let log = Mutex::new(store.log);
     let writing = reader.paced(Pace::new(move |_| {
         log.lock().unwrap().put("/hot/key", "new") > 0
     }));

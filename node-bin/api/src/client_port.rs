@@ -118,10 +118,8 @@ impl ServerOptions {
         connections: ConnectionLimit,
         failures: Arc<HandshakeFailures>,
     ) -> ServerOptions {
-        let (interval, timeout) = (
-            config.grpc_keepalive_interval,
-            config.grpc_keepalive_timeout,
-        );
+        let interval = config.grpc_keepalive_interval;
+        let timeout = config.grpc_keepalive_timeout;
         ServerOptions {
             max_concurrent_streams: config.max_concurrent_streams,
             keepalive: interval.zip(timeout),
@@ -281,7 +279,8 @@ impl<B: ServerBackend> Port<B> {
             client,
         } = opened.map_err(|_| NO_REQUEST)??;
         if is_http2 {
-            let (port, permit) = (Arc::clone(&self), slot.permit.clone());
+            let port = Arc::clone(&self);
+            let permit = slot.permit.clone();
             let of_calls = account.clone();
             let start = move |request: Request<RecvStream>, reply, streams: &GrpcStreams| {
                 let open = permit.begin_request();
@@ -332,7 +331,8 @@ impl<B: ServerBackend> Port<B> {
         client: ClientInfo,
         account: &Account,
     ) -> (Arrival, Opened<B>) {
-        let (is_grpc, path) = (is_grpc(&request), request.uri().path());
+        let is_grpc = is_grpc(&request);
+        let path = request.uri().path();
         match &self.endpoint.grpc {
             Some(services) if is_grpc => {
                 let arrival = Arrival::new(&request, Traffic::of(path), account);
@@ -341,7 +341,8 @@ impl<B: ServerBackend> Port<B> {
             }
             _ => {
                 let arrival = Arrival::new(&request, gateway::traffic(path), account);
-                let (port, account) = (Arc::clone(self), account.clone());
+                let port = Arc::clone(self);
+                let account = account.clone();
                 let request = request.map(axum::body::Body::new);
                 let response = async move { port.http(request, client, account).await };
                 let services = self.endpoint.grpc.as_ref();

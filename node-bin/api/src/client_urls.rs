@@ -184,7 +184,8 @@ impl ClientUrls {
 
     /// Propagates changes in the member's health to the services. Runs until the future is dropped.
     pub async fn show_health(self: Arc<Self>) {
-        let (mut ready, mut health) = (self.ready.subscribe(), self.member.node.health());
+        let mut ready = self.ready.subscribe();
+        let mut health = self.member.node.health();
         // Subtract an election timeout from the grace period, because the member has already been lagging for that long
         // by the time it is reported as behind.
         let config = &self.member.config;
@@ -256,7 +257,8 @@ impl ClientUrls {
     }
 
     fn endpoints(&self) -> Endpoints<GatedMember> {
-        let (member, gate) = (self.member.clone(), self.gate());
+        let member = self.member.clone();
+        let gate = self.gate();
         Endpoints {
             state: Arc::new(GatedMember { member, gate }),
             metrics: self.metrics.clone(),
@@ -349,10 +351,8 @@ pub fn serve_router_within(
         http,
         security,
     };
-    let (socket, stop) = (
-        PeerListener::Socket(listener.into()),
-        CancellationToken::new(),
-    );
+    let socket = PeerListener::Socket(listener.into());
+    let stop = CancellationToken::new();
     client_port::serve_within(in_flight, socket, endpoint, options, stop).boxed()
 }
 
@@ -376,7 +376,8 @@ impl Announcement {
 
     /// Logs the address with the exact wording that etcd's test harnesses wait for.
     fn log(&self) {
-        let (traffic, address) = (self.traffic, &self.address);
+        let traffic = self.traffic;
+        let address = &self.address;
         if self.is_plain {
             tracing::info!(
                 traffic,

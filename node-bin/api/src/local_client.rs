@@ -225,7 +225,8 @@ impl LocalClient {
         let request = stream::iter([Ok(request.encode_to_vec().into())]);
         let requests = RequestMessages::Messages(request.boxed());
         let (sender, responses) = mpsc::channel(UNREAD_MAX);
-        let (client, stop) = (self.clone(), self.stop.clone());
+        let client = self.clone();
+        let stop = self.stop.clone();
         self.tasks.spawn(async move {
             let forwarding = async {
                 if let Err(error) = client.forward(path, requests, &sender).await {

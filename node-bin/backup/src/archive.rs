@@ -119,7 +119,8 @@ impl Archive {
     fn list(&self, only: Option<HistoryId>) -> Result<Vec<History>, BackupError> {
         (self.progress)(Progress::Step(&format!("listing {}", self.url), 0));
         let listing = self.send("list", self.url.clone(), move |bucket| {
-            let (mut histories, mut objects) = (BTreeMap::new(), 0);
+            let mut histories = BTreeMap::new();
+            let mut objects = 0;
             bucket.list(only, &mut |name, bytes| {
                 let id = name.history();
                 let history = histories.entry(id).or_insert_with(|| History::new(id));

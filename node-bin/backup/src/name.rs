@@ -112,7 +112,8 @@ impl Name {
         let name = match (kind, &numbers[..]) {
             ("info", _) => Name::Info(history),
             ("base", &[index, revision, time_ms]) => {
-                let (index, time_ms) = (index as u64, time_ms as u64);
+                let index = index as u64;
+                let time_ms = time_ms as u64;
                 Name::Base(
                     history,
                     BaseName {
@@ -124,7 +125,9 @@ impl Name {
                 )
             }
             ("log", &[first, last, revision, time_ms]) if 0 < first && first <= last => {
-                let (first, last, time_ms) = (first as u64, last as u64, time_ms as u64);
+                let first = first as u64;
+                let last = last as u64;
+                let time_ms = time_ms as u64;
                 Name::Segment(
                     history,
                     SegmentName {

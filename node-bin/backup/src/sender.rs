@@ -116,7 +116,8 @@ impl Destination {
 
     /// Stores `info` and returns whether it is new. It is not encrypted, so that `list` needs no key.
     fn create_info(&self, history: HistoryId, info: &Info) -> io::Result<bool> {
-        let (name, json) = (Name::Info(history), serde_json::to_vec(info)?);
+        let name = Name::Info(history);
+        let json = serde_json::to_vec(info)?;
         let plain = Recipients::default();
         (self.sink).create(name, &mut |to| plain.seal(name, &mut &json[..], to))
     }
@@ -190,7 +191,8 @@ impl Sender {
     pub fn new(destination: Destination, store: &Store, options: SenderOptions) -> Sender {
         let recorder = &options.recorder;
         let failures = Arc::new(Failures::new(recorder));
-        let (after, bytes) = (store.applied().0, BACKUP_QUEUE.gauge(recorder, &[]));
+        let after = store.applied().0;
+        let bytes = BACKUP_QUEUE.gauge(recorder, &[]);
         let queue = Queue::new(after, options.clock, bytes, failures.clone());
         Sender {
             destination: Arc::new(destination),
@@ -279,7 +281,8 @@ impl Sender {
             let Some(sent) = self.coverage.lock().current() else {
                 continue;
             };
-            let (name, info) = (Name::Info(sent.history), self.info(sent.began_ms));
+            let name = Name::Info(sent.history);
+            let info = self.info(sent.began_ms);
             let confirm = move |to: &Destination| to.confirm(sent.history, &info);
             if self.store(sent.run, name, confirm).await.is_some() {
                 let doubts = self.destination.doubts.load(Relaxed);
@@ -303,7 +306,8 @@ impl Sender {
 
     /// Creates a new history in the bucket for the entries of `run`. Returns `None` if `run` ends before that succeeds.
     async fn begin_history(&self, run: Run) -> Option<Sent> {
-        let (history, began_ms) = (HistoryId(rand::random()), self.now_ms());
+        let history = HistoryId(rand::random());
+        let began_ms = self.now_ms();
         let info = self.info(began_ms);
         let create = move |to: &Destination| to.begin(history, &info);
         self.store(run, Name::Info(history), create).await?;
@@ -318,7 +322,8 @@ impl Sender {
         loop {
             match self.queue.next(run).await {
                 Next::Segment(segment, content) => {
-                    let (name, bytes) = (Name::Segment(history, segment), content.len() as u64);
+                    let name = Name::Segment(history, segment);
+                    let bytes = content.len() as u64;
                     // A retry sends the same bytes.
                     let mut sealed = Vec::new();
                     let create = move |to: &Destination| {
@@ -349,7 +354,8 @@ impl Sender {
     ) -> Option<()> {
         let create = Arc::new(Mutex::new(create));
         while self.queue.run() == run {
-            let (to, create) = (self.destination.clone(), create.clone());
+            let to = self.destination.clone();
+            let create = create.clone();
             let mut attempt = pin!(self.blocking(move || create.lock()(&to)));
             let outcome = loop {
                 match timeout(STALLED, &mut attempt).await {

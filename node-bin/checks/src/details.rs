@@ -133,7 +133,8 @@ impl Extras {
             let key = key.filter(|key| map.len() < ENTRIES_MAX || map.contains_key(*key))?;
             Some(map.entry(key.into()).or_default())
         }
-        let (value, label) = (sample.value, |name| sample.label(name));
+        let value = sample.value;
+        let label = |name| sample.label(name);
         let prefix = || label("prefix").map(|text| escaped(unescape_label(text)));
         match sample.name {
             "etcd_network_peer_received_bytes_total" => {
@@ -233,7 +234,8 @@ impl Context {
         window
             .growth(|at| at.leader_changes)
             .filter(|changes| *changes == 0.0)?;
-        let (leader, details) = (cluster.leader()?, self.of(member));
+        let leader = cluster.leader()?;
+        let details = self.of(member);
         let active = window.now.links.iter().filter(|(_, link)| link.is_active);
         let sent = active.filter_map(|(id, _)| window.link_rate(id, |link| link.sent_bytes));
         let sent: Vec<f64> = sent.collect();
@@ -279,8 +281,10 @@ impl Context {
         if cluster.snapshot_left(member).is_some() {
             return true;
         }
-        let (mut has_link, mut lacks_link, mut is_heard, mut is_missed) =
-            (false, false, false, false);
+        let mut has_link = false;
+        let mut lacks_link = false;
+        let mut is_heard = false;
+        let mut is_missed = false;
         for witness in cluster.others(member) {
             let Some(now) = witness.now.as_ref().filter(|now| now.kind.is_some()) else {
                 continue;

@@ -70,7 +70,9 @@ pub fn may_restart_in(cluster: &Cluster, context: &Context, member: &Member) -> 
             "A learner does not count toward the quorum.".into(),
         );
     }
-    let (mut ready, mut unknown, mut obstacles) = (Vec::new(), Vec::new(), Vec::new());
+    let mut ready = Vec::new();
+    let mut unknown = Vec::new();
+    let mut obstacles = Vec::new();
     for voter in cluster.voters().filter(|voter| voter.id != member.id) {
         match obstacle(cluster, context, voter) {
             None => unknown.push(&voter.name),
@@ -106,7 +108,8 @@ pub fn may_restart_in(cluster: &Cluster, context: &Context, member: &Member) -> 
             ),
         )
     } else {
-        let (left, obstacles) = (ready.len() + unknown.len(), obstacles.concat());
+        let left = ready.len() + unknown.len();
+        let obstacles = obstacles.concat();
         restart(
             Answer::No,
             format!(
@@ -190,7 +193,8 @@ fn obstacle(cluster: &Cluster, context: &Context, voter: &Member) -> Option<Opti
         return Some(Some("has a CORRUPT alarm".into()));
     }
     let now = voter.now.as_ref().filter(|now| now.kind.is_some())?;
-    let (lag, uptime) = (cluster.lag(voter)?, now.uptime()?);
+    let lag = cluster.lag(voter)?;
+    let uptime = now.uptime()?;
     // On a slow link, even a few entries can take minutes. Check that the voter has applied everything that any member
     // had applied at the earlier reading.
     let is_late = cluster.highest(|any| any.before.as_ref()) > now.applied;

@@ -44,7 +44,8 @@ impl<'a> Sample<'a> {
             is_quote
         });
         loop {
-            let (name, value) = (parts.next()?, parts.next()?);
+            let name = parts.next()?;
+            let value = parts.next()?;
             if name.trim_matches([',', '=', ' ']) == wanted {
                 return Some(value);
             }

@@ -49,7 +49,8 @@ fn reading(id: &str, age: f64) -> Reading {
     }
     for peer in IDS.into_iter().filter(|peer| *peer != id) {
         let link = reading.links.entry(peer.into()).or_default();
-        (link.is_active, link.is_attached) = (true, Some(true));
+        link.is_active = true;
+        link.is_attached = Some(true);
         events(&mut link.round_trip, age / 2.0, 0.0005);
     }
     reading
@@ -89,7 +90,9 @@ fn link<'a>(reading: &'a mut Reading, to: &str) -> &'a mut Link {
 
 fn silence(cluster: &mut Cluster, at: usize) {
     let member = &mut cluster.members[at];
-    (member.silent, member.before, member.now) = (Some("refused".into()), None, None);
+    member.silent = Some("refused".into());
+    member.before = None;
+    member.now = None;
 }
 
 /// Gives the links of the last member this round trip.
@@ -100,7 +103,8 @@ fn far(cluster: &mut Cluster, seconds: f64) {
 }
 
 fn alarm(cluster: &mut Cluster, kind: &str) {
-    let (member, kind) = ("b".to_string(), kind.to_string());
+    let member = "b".to_string();
+    let kind = kind.to_string();
     all(cluster, |at| {
         at.alarms.push(Alarm {
             member: member.clone(),
@@ -271,7 +275,9 @@ fn a_part_of_the_members_shows_faults_but_no_health() {
 fn what_cannot_be_read_is_not_fine() {
     let mut cluster = healthy();
     for member in &mut cluster.members {
-        (member.before, member.now, member.unread) = (None, None, Some("404".into()));
+        member.before = None;
+        member.now = None;
+        member.unread = Some("404".into());
     }
     let report = examine(&cluster, |_| true);
     assert!(!report.is_conclusive() && report.level() == Some(Warning));
@@ -372,9 +378,11 @@ fn a_member_that_gets_a_snapshot_is_not_taken_for_broken() {
     for is_silent in [true, false] {
         let mut cluster = healthy();
         let leader = now(&mut cluster, 0);
-        (leader.snapshots_in_flight, link(leader, "c").queue_bytes) = (Some(1.0), Some(75e5));
+        leader.snapshots_in_flight = Some(1.0);
+        link(leader, "c").queue_bytes = Some(75e5);
         both(&mut cluster, 2, |at| {
-            (at.applied, at.snapshots_in_flight) = (Some(1.0), Some(1.0));
+            at.applied = Some(1.0);
+            at.snapshots_in_flight = Some(1.0);
             at.trouble = Some("stuck".into());
         });
         if is_silent {

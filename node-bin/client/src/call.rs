@@ -205,7 +205,8 @@ impl Responses {
         let Some((&[is_compressed, a, b, c, d], rest)) = self.received.split_first_chunk() else {
             return Ok(None);
         };
-        let (length, max) = (u32::from_be_bytes([a, b, c, d]) as usize, self.bytes_max);
+        let length = u32::from_be_bytes([a, b, c, d]) as usize;
+        let max = self.bytes_max;
         if is_compressed != 0 {
             return Err(Error::malformed("it is compressed"));
         }

@@ -248,7 +248,8 @@ impl Client {
     where
         F: Future<Output = Result<T>>,
     {
-        let (begun, mut backoff) = (Instant::now(), Backoff::new());
+        let begun = Instant::now();
+        let mut backoff = Backoff::new();
         loop {
             let error = match call().await {
                 Err(error) if error.is_transient() => error,
@@ -298,7 +299,8 @@ impl Client {
         request: Bytes,
         flow: Flow,
     ) -> Result<(Call, Bytes)> {
-        let (request, mut last) = (self.namespace.request(path, request)?, None);
+        let request = self.namespace.request(path, request)?;
+        let mut last = None;
         // Boxed to keep this large future from inflating every caller's future.
         let attempts = Box::pin(self.attempts(path, request, flow, &mut last));
         match timeout(self.timeout, attempts).await {
@@ -315,8 +317,10 @@ impl Client {
         flow: Flow,
         last: &mut Option<Error>,
     ) -> Option<Result<(Call, Bytes)>> {
-        let (begun, mut backoff) = (Instant::now(), Backoff::new());
-        let (mut policy, mut has_new_token) = (RetryPolicy::of(path, &request), false);
+        let begun = Instant::now();
+        let mut backoff = Backoff::new();
+        let mut policy = RetryPolicy::of(path, &request);
+        let mut has_new_token = false;
         loop {
             let (error, of_failed) = match self.token().await {
                 Ok(token) => match self.attempt((path, &request), policy, flow, token).await {

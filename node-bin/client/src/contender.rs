@@ -67,7 +67,8 @@ impl Client {
         let lease = self.contender_lease(ttl).await?;
         let enter = || self.call(Entry::request_if_free(&name, lease.id()));
         let entered = self.wait_out(enter).await?;
-        let (was_free, entry) = (entered.succeeded, Entry::read(name, lease.id(), entered));
+        let was_free = entered.succeeded;
+        let entry = Entry::read(name, lease.id(), entered);
         // An earlier attempt whose response was lost may have created the key.
         if !was_free && entry.found.is_none() {
             return lease.revoke().await.map(|()| None);
@@ -88,7 +89,8 @@ impl Client {
         value: impl Into<Bytes>,
         ttl: i64,
     ) -> Result<Contender> {
-        let (name, lease) = (name.into(), self.contender_lease(ttl).await?);
+        let name = name.into();
+        let lease = self.contender_lease(ttl).await?;
         let request = Entry::request(&name, lease.id(), value.into());
         let entered = self.wait_out(|| self.call(request.clone())).await?;
         let entry = Entry::read(name, lease.id(), entered);

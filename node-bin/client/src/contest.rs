@@ -61,7 +61,8 @@ impl Entry {
     pub fn read(name: Bytes, lease: i64, response: TxnResponse) -> Entry {
         let header = response.header;
         let mut found = first_keys(response);
-        let (own, oldest) = (found.next().flatten(), found.next().flatten());
+        let own = found.next().flatten();
+        let oldest = found.next().flatten();
         let created = own.as_ref().map(|own| own.create_revision);
         let rev = created.unwrap_or(header.unwrap_or_default().revision);
         Entry {

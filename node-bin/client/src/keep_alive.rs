@@ -70,7 +70,8 @@ impl KeepAliveStream {
     pub async fn next(&mut self, client: &Client, ttl: i64) -> Result<LeaseKeepAliveResponse> {
         let request = |&id: &i64| LeaseKeepAliveRequest { id }.encode_to_vec();
         let reopen = || async {
-            let (client, first) = (for_renewal(client, ttl), request(&self.queue[0]).into());
+            let client = for_renewal(client, ttl);
+            let first = request(&self.queue[0]).into();
             let opening = client.exchange(LeaseKeepAliveRequest::PATH, first, Flow::KeepAlive);
             opening.await.map(|(call, response)| (call, 1, response))
         };

@@ -207,7 +207,8 @@ async fn keep_alive(client: Client, id: i64, mut ttl: i64, end: watch::Sender<In
     // a briefly held lock never has to open one.
     let mut pause = Lease::interval(ttl) / if client.has_other_members() { 1 } else { 8 };
     loop {
-        let (until, mut backoff) = (*end.borrow(), Backoff::new());
+        let until = *end.borrow();
+        let mut backoff = Backoff::new();
         sleep_until(until - (time_to_live(ttl) - pause)).await;
         let renewal = async {
             loop {
@@ -221,7 +222,8 @@ async fn keep_alive(client: Client, id: i64, mut ttl: i64, end: watch::Sender<In
         match timeout_at(until, renewal).await {
             // If this process was paused, the response may arrive after the deadline.
             Ok((asked, renewed)) if renewed > 0 && Instant::now() < until => {
-                (ttl, pause) = (renewed, Lease::interval(renewed));
+                ttl = renewed;
+                pause = Lease::interval(renewed);
                 end.send_replace(asked + time_to_live(ttl));
             }
             _ => {

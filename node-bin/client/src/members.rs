@@ -146,7 +146,8 @@ async fn dial_first(
     urls: &[PeerUrl],
     config: &Config,
 ) -> Result<Connection> {
-    let (mut rest, mut dials) = (urls.iter(), FuturesUnordered::new());
+    let mut rest = urls.iter();
+    let mut dials = FuturesUnordered::new();
     let mut outcome = Err(UrlError::None.into());
     while outcome.is_err() {
         if let Some(url) = rest.next() {

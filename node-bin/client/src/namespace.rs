@@ -244,7 +244,8 @@ mod tests {
             (("", "z"), ("", "z")),
             (("", ""), ("", "")),
         ] {
-            let (mut key, mut end) = (range.0.into(), range.1.into());
+            let mut key = range.0.into();
+            let mut end = range.1.into();
             Namespace("n/".into()).add_to_range(&mut key, &mut end);
             assert_eq!((key, end), (expected.0.into(), expected.1.into()));
         }

@@ -50,7 +50,8 @@ impl Client {
     /// Same as [`Pages::next`] and [`watch_prefix`](Self::watch_prefix).
     pub async fn list_and_watch(&self, prefix: impl AsRef<[u8]>) -> Result<(Vec<KeyValue>, Watch)> {
         let (key, range_end) = range::prefix(prefix.as_ref());
-        let (mut pages, mut all) = (self.pages(prefix, PAGE_KEYS), Vec::new());
+        let mut pages = self.pages(prefix, PAGE_KEYS);
+        let mut all = Vec::new();
         while let Some(page) = pages.next().await? {
             all.extend(page);
         }

@@ -188,7 +188,8 @@ impl Watch {
     /// Closes the stream to the member, releasing any buffered responses. The watch resumes where it left off when it
     /// is next polled.
     pub fn pause(&mut self) {
-        (self.opening, self.open) = (None, None);
+        self.opening = None;
+        self.open = None;
     }
 
     fn poll_created(&mut self, cx: &mut Context<'_>) -> Poll<Result<()>> {
@@ -201,7 +202,8 @@ impl Watch {
         let opening = self.opening.get_or_insert_with(|| {
             let pause = self.backoff.as_mut().map(Backoff::next_pause);
             self.backoff.get_or_insert_with(Backoff::new);
-            let (client, request) = (self.client.clone(), self.request.clone());
+            let client = self.client.clone();
+            let request = self.request.clone();
             let seen = self.seen.filter(|_| !self.resumes_as_go);
             AbortOnDropHandle::new(tokio::spawn(async move {
                 let key = request.key.clone();
@@ -222,7 +224,8 @@ impl Watch {
             self.request.start_revision = revision(&created) + 1;
         }
         self.see(created.header);
-        (self.open, self.created) = (Some(open), created);
+        self.open = Some(open);
+        self.created = created;
         Poll::Ready(Ok(()))
     }
 
@@ -321,7 +324,8 @@ impl OpenWatch {
         if let Some(pause) = pause {
             sleep(pause).await;
         }
-        let (create, mut has_new_token) = (encoded(RequestUnion::CreateRequest(request)), false);
+        let create = encoded(RequestUnion::CreateRequest(request));
+        let mut has_new_token = false;
         loop {
             let mut call = client
                 .duplex(WatchRequest::PATH, create.clone().into())

@@ -242,7 +242,8 @@ fn advertised_is_listed(
     advertised: &[Url],
     resolver: &impl Resolver,
 ) -> Result<(), ClusterError> {
-    let (mut advertised, listed) = (url::strings(advertised), url::strings(listed));
+    let mut advertised = url::strings(advertised);
+    let listed = url::strings(listed);
     advertised.sort();
     let Err(reason) = same_urls(&advertised, &listed, resolver) else {
         return Ok(());

@@ -66,7 +66,8 @@ pub fn check(args: &[String], variables: &[(String, String)]) -> Result<(), Load
         return Ok(());
     };
     let [stray, configured] = [stray, configured].map(|dir| path::absolute(&dir).unwrap_or(dir));
-    let (stray, configured) = (stray.display(), configured.display());
+    let stray = stray.display();
+    let configured = configured.display();
     invalid(format!(
         "found a member's {what} in {stray}, but the flags now select {configured}. node-bin 0.1.1 and earlier ignored \
          the first argument, {first}, so the newest data may be in {stray}. To continue with {stray}, remove that \
@@ -150,7 +151,8 @@ mod tests {
 
     #[test]
     fn the_advice_avoids_a_conflict_with_the_variable_and_a_missing_log() {
-        let (root, in_old) = (host(), [("ETCD_DATA_DIR", "@/old")]);
+        let root = host();
+        let in_old = [("ETCD_DATA_DIR", "@/old")];
         let data = error(&root, "--data-dir=@/a/etcd", &in_old).unwrap();
         assert!(data.ends_with("set ETCD_DATA_DIR=@/a/etcd"), "{data}");
         let shared = error(&root, "--data-dir=@/a/etcd --wal-dir=@/wal", &in_old).unwrap();

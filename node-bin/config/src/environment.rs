@@ -49,7 +49,8 @@ pub(crate) fn apply(
         match flag.parse(text) {
             Ok(value) => {
                 settings.insert_from(name.clone(), flag, value);
-                let (name, value) = (name.clone(), text.clone());
+                let name = name.clone();
+                let value = text.clone();
                 notes.push(Note::VariableUsed { name, value });
             }
             Err(reason) => {

@@ -78,7 +78,8 @@ impl FeatureGates {
             let Some((name, value)) = pair.split_once('=') else {
                 return Err(format!("missing bool value for {}", pair.trim()));
             };
-            let (name, value) = (name.trim(), value.trim());
+            let name = name.trim();
+            let value = value.trim();
             let Some(on) = parse_bool(value) else {
                 let reason = format!("strconv.ParseBool: parsing {value:?}: invalid syntax");
                 return Err(format!("invalid value of {name}={value}, err: {reason}"));

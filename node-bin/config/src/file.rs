@@ -234,7 +234,8 @@ impl<'a> Reader<'a> {
     }
 
     fn set(&mut self, flag: &'static Flag, key: &str, json: &Json) -> Result<(), LoadError> {
-        let (place, name) = (self.place(key), flag.name);
+        let place = self.place(key);
+        let name = flag.name;
         let unquoted = self.document.unquoted.get(key);
         let is_text = |text: &&String| {
             UNQUOTED.contains(&name) || (flag.kind == Kind::Text && is_plain_number(text, json))

@@ -90,7 +90,8 @@ pub(super) fn read(
              from `etcdctl endpoint status -w json`"
         ));
     }
-    let (own, is_generated) = (own.settings.clone(), own.auto);
+    let is_generated = own.auto;
+    let own = own.settings.clone();
     let (cert_file, key_file) =
         match ["self-heal-cert", "self-heal-key"].map(|flag| settings.path(flag)) {
             [None, None] if own.client_cert_file.is_some() => {

@@ -132,8 +132,10 @@ pub fn argument(flag: &'static Flag) -> Arg {
 /// `announced` is the version that a server with the same flags would report, or empty for the default.
 pub(super) fn version(announced: &str) -> String {
     let announced = announced.parse().unwrap_or(version::ANNOUNCED);
-    let (sha, rustc) = (version::build_with_commit(), version::COMPILER);
-    let (os, arch) = (std::env::consts::OS, version::go_arch());
+    let sha = version::build_with_commit();
+    let rustc = version::COMPILER;
+    let os = std::env::consts::OS;
+    let arch = version::go_arch();
     format!(
         "etcd Version: {announced}\nGit SHA: {sha}\nGo Version: none (Rust {rustc})\nGo OS/Arch: {os}/{arch}\n"
     )

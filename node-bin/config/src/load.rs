@@ -62,7 +62,8 @@ pub fn load(
         };
         let (kept, ignored): (Vec<_>, Vec<_>) = variables.iter().cloned().partition(is_kept);
         notes.extend(replaced_by_file(&settings, &ignored));
-        (settings, warnings) = (read.settings, read.warnings);
+        settings = read.settings;
+        warnings = read.warnings;
         notes.extend(environment::apply(&mut settings, &kept)?);
         false
     };

@@ -80,7 +80,8 @@ pub fn same_urls(a: &[String], b: &[String], resolver: &impl Resolver) -> Result
         let places = urls.iter().map(|url| places(url, resolver));
         places.collect::<Result<Vec<_>, _>>()
     };
-    let (a, mut b) = (resolved(a)?, resolved(b)?);
+    let a = resolved(a)?;
+    let mut b = resolved(b)?;
     for (url, places) in &a {
         let Some(at) = b.iter().position(|(_, other)| !places.is_disjoint(other)) else {
             let other = b.first().map(|(url, _)| url.as_str()).unwrap_or_default();
@@ -109,7 +110,8 @@ fn places(text: &str, resolver: &impl Resolver) -> Result<(String, BTreeSet<Stri
             Ok(_) => "no addresses".to_string(),
             Err(error) => error.to_string(),
         };
-        let (host, retry_interval) = (url.address(), node_go::duration::format(RESOLVE_RETRY));
+        let host = url.address();
+        let retry_interval = node_go::duration::format(RESOLVE_RETRY);
         // etcd's message spells "Host" with a capital H. Earlier releases of node-bin used lower case, and programs may
         // search the log for either spelling.
         tracing::warn!(

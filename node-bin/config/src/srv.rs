@@ -55,7 +55,8 @@ pub async fn lookup(dns: &DnsDiscovery, services: Services) -> Result<Vec<Url>, 
         "" => String::new(),
         name => format!("-{name}"),
     };
-    let (mut urls, mut errors) = (Vec::new(), Vec::new());
+    let mut urls = Vec::new();
+    let mut errors = Vec::new();
     for (scheme, service) in services {
         let name = format!("_{service}{suffix}._tcp.{}", dns.domain);
         let found = resolver.services(&name).await;

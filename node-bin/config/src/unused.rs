@@ -23,7 +23,8 @@ pub(super) fn report(settings: &Settings, config: &Config, notes: &mut Vec<Note>
 
 /// Returns the reason why a setting has no effect in this configuration, or `None` if it takes effect.
 fn lack(name: &str, config: &Config) -> Option<&'static str> {
-    let (clients, peers) = (&config.client_tls, &config.peer_tls);
+    let clients = &config.client_tls;
+    let peers = &config.peer_tls;
     let verifies = |tls: &TlsConfig| tls.demands_certificates() && !tls.auto;
     let (is_met, reason) = match name {
         "client-crl-file" => (verifies(clients), "client certificates are not required"),

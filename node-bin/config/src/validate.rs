@@ -299,7 +299,8 @@ fn check_advertised(flag: &str, urls: &[Url]) -> Result<(), LoadError> {
 }
 
 fn check_timing(config: &Config) -> Result<(), LoadError> {
-    let (heartbeat, election) = (config.heartbeat_ms, config.election_ms);
+    let heartbeat = config.heartbeat_ms;
+    let election = config.election_ms;
     if heartbeat == 0 {
         return invalid("--heartbeat-interval must be >0 (set to 0ms)");
     }

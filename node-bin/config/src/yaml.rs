@@ -448,7 +448,8 @@ mod tests {
 
     #[test]
     fn copies_of_long_texts_are_limited() {
-        let (long, aliases) = ("x".repeat(100_000), "*a,".repeat(1000));
+        let long = "x".repeat(100_000);
+        let aliases = "*a,".repeat(1000);
         for text in [
             format!("[&a {long}, {aliases}]"),
             format!("[&a {{? {long} : 1}}, {aliases}]"),

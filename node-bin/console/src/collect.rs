@@ -164,7 +164,8 @@ impl Collector {
     }
 
     async fn look(&self, listed: Member, position: usize, known: &mut MemberCache) -> Observation {
-        let (mut seen, asked) = (Observation::default(), unix_time());
+        let mut seen = Observation::default();
+        let asked = unix_time();
         let report = if listed.id == self.member.id() {
             self.own.report().await
         } else if position >= MEMBERS_MAX {
@@ -175,10 +176,12 @@ impl Collector {
         match report {
             Ok(report) => {
                 // The reading was taken at some point during the request, so this is a lower bound on the clock skew.
-                let (at, answered) = (report.now.at, unix_time());
+                let at = report.now.at;
+                let answered = unix_time();
                 let ahead = (at - answered).max(0.0) + (at - asked).min(0.0);
                 seen.clock_ahead = (!seen.is_scraped).then_some(ahead);
-                (seen.is_fresh, known.last) = (true, Some((Arc::new(report), at - ahead)));
+                seen.is_fresh = true;
+                known.last = Some((Arc::new(report), at - ahead));
             }
             Err(why) => seen.note = Some(why),
         }
@@ -208,8 +211,8 @@ impl Collector {
         let has_no_console = at_peer_port.status == Some(StatusCode::NOT_FOUND);
         match first_of(&listed.client_urls, |url| self.scrape(url, &id)).await {
             Ok((now, extras)) => {
-                (seen.is_scraped, seen.note) =
-                    (true, (!has_no_console).then_some(at_peer_port.why));
+                seen.is_scraped = true;
+                seen.note = (!has_no_console).then_some(at_peer_port.why);
                 let history = known.history.get_or_insert_with(|| match &known.last {
                     Some((report, at)) => History::after(report, *at),
                     None => History::default(),
@@ -250,7 +253,8 @@ impl Collector {
         let answer = client
             .get(&path, HeaderMap::new(), ANSWER_TIMEOUT, METRICS_BYTES_MAX)
             .await;
-        let ((status, _, body), at) = (answer.map_err(|why| Failure::new(None, why))?, unix_time());
+        let (status, _, body) = answer.map_err(|why| Failure::new(None, why))?;
+        let at = unix_time();
         let parse = move || {
             let text = String::from_utf8_lossy(&body);
             let reading = Reading::from_metrics(&text, at)

@@ -125,7 +125,8 @@ pub(crate) struct History {
 impl History {
     /// Creates a history that continues from `report`. `at` is the time of that report on the local clock.
     pub(crate) fn after(report: &Report, at: f64) -> History {
-        let (mut hour, shift) = (report.hour.clone(), (at - report.now.at).round());
+        let mut hour = report.hour.clone();
+        let shift = (at - report.now.at).round();
         hour.times.iter_mut().for_each(|time| *time += shift);
         hour.events.iter_mut().for_each(|event| event.at += shift);
         History {
@@ -368,7 +369,8 @@ mod tests {
 
     #[test]
     fn changes_become_events() {
-        let (mut history, mut now) = (history([0]), reading(10.0));
+        let mut history = history([0]);
+        let mut now = reading(10.0);
         now.is_leader = Some(true);
         now.links
             .values_mut()

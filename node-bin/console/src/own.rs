@@ -65,13 +65,16 @@ impl LocalMetrics {
         then: fn(&mut History, Reading, Extras) -> T,
     ) -> Result<T, String> {
         let mut history = self.history.clone().lock_owned().await;
-        let (metrics, leases) = (self.metrics.clone(), self.reader.leases());
+        let metrics = self.metrics.clone();
+        let leases = self.reader.leases();
         let is_downgrading = self.reader.membership().downgrade().is_some();
         let read = move || {
-            let (at, text) = (unix_time(), metrics.render_brief());
+            let at = unix_time();
+            let text = metrics.render_brief();
             let mut now =
                 Reading::from_metrics(&text, at).ok_or("the member has no Raft metrics")?;
-            (now.leases, now.is_downgrading) = (Some(leases.read().len() as f64), is_downgrading);
+            now.leases = Some(leases.read().len() as f64);
+            now.is_downgrading = is_downgrading;
             Ok(then(&mut history, now, Extras::from_metrics(&text)))
         };
         // Use a short-lived thread, because the allocator caches freed memory per thread. Tokio's blocking pool would

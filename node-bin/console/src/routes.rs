@@ -101,7 +101,9 @@ pub(crate) fn for_members(own: Arc<LocalMetrics>) -> MoreEndpoints {
     let places = Arc::new(Semaphore::new(MEMBERS_MAX));
     Arc::new(move |method, path| {
         (path == READING).then(|| {
-            let (own, places, is_get) = (own.clone(), places.clone(), method == Method::GET);
+            let own = own.clone();
+            let places = places.clone();
+            let is_get = method == Method::GET;
             let report = async move {
                 let json = serde_json::to_vec(&own.report().await?);
                 json.map(Bytes::from).map_err(|error| error.to_string())

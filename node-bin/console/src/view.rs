@@ -202,7 +202,8 @@ fn events(cluster: &Cluster, member: &Member, seen: &Observation) -> Vec<(f64, S
     let Some((report, at)) = &seen.last else {
         return Vec::new();
     };
-    let (name, shift) = (&member.name, at - report.now.at);
+    let name = &member.name;
+    let shift = at - report.now.at;
     let started = report
         .now
         .started
@@ -223,7 +224,8 @@ fn events(cluster: &Cluster, member: &Member, seen: &Observation) -> Vec<(f64, S
 /// Returns a finding for the links that the page's link matrix does not show as up. The health checks need more
 /// evidence before they report a link, and the page must not call the cluster healthy in the meantime.
 fn poor_links(cluster: &Cluster) -> Option<Finding> {
-    let (mut poor, mut is_start) = (Vec::new(), true);
+    let mut poor = Vec::new();
+    let mut is_start = true;
     for from in &cluster.members {
         let links = links(cluster, from);
         for to in cluster.members.iter().filter(|to| !to.is_unstarted) {
@@ -271,7 +273,8 @@ fn links(cluster: &Cluster, from: &Member) -> Map<String, Value> {
     let Some(now) = &from.now else {
         return Map::new();
     };
-    let (window, unused) = (from.window(), Link::default());
+    let window = from.window();
+    let unused = Link::default();
     let receivers = cluster.members.iter().filter(|to| to.id != from.id);
     let cells = receivers.map(|to| {
         let link = now.links.get(&to.id).unwrap_or(&unused);

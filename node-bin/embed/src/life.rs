@@ -124,7 +124,9 @@ async fn run_members(
     signal: impl Future<Output = &'static str>,
     beside: impl for<'r> Fn(&'r Running) -> BoxFuture<'r, ()>,
 ) -> Result<End, Failure> {
-    let (mut signal, mut data, mut early) = (pin!(signal), Data::Unopened, EarlyProbes::Wait);
+    let mut signal = pin!(signal);
+    let mut data = Data::Unopened;
+    let mut early = EarlyProbes::Wait;
     loop {
         let running = tokio::select! {
             started = process.start(data, early) => started.inspect_err(|failure| process.log_failure(failure))?,
@@ -243,7 +245,8 @@ impl<N: Fn() -> PeerNetwork> Process<N> {
         let probed = listeners.metrics.into_iter().chain(listeners.client_http);
         let tls = tls::load(&self.config, Audience::Clients, &Default::default());
         let port = (&self.config, tls.map_err(StartError::from)?);
-        let (mode, stop) = (self.mode.clone(), CancellationToken::new());
+        let mode = self.mode.clone();
+        let stop = CancellationToken::new();
         let status = Arc::new(move || mode.status());
         let probes = serve_status(
             probed.collect(),
@@ -266,7 +269,8 @@ impl<N: Fn() -> PeerNetwork> Process<N> {
 
     /// Waits until the member terminates on its own, or its mode stops it.
     async fn watch(&self, running: &Running) -> Result<Outcome, Failure> {
-        let (member, mode) = (&*running.member, &self.mode);
+        let member = &*running.member;
+        let mode = &self.mode;
         let supervising = mode.supervise(member, &running.gate, running.metrics().recorder());
         let failure = tokio::select! {
             ended = running.ended() => match ended {
@@ -308,6 +312,7 @@ impl<N: Fn() -> PeerNetwork> Process<N> {
 /// Returns a finding only if the member's own files prove the damage, because a finding causes those files to be moved
 /// aside.
 fn finding_of(damage: Option<Damage>, reason: &dyn Display) -> Option<Finding> {
-    let (cause, reason) = (Cause::Damaged, reason.to_string());
+    let cause = Cause::Damaged;
+    let reason = reason.to_string();
     (damage?.is_proved_locally()).then_some(Finding { cause, reason })
 }

@@ -45,7 +45,8 @@ enum Condition {
 impl Terms {
     /// Parses a list of terms. Returns `None` if it is invalid.
     pub(crate) fn parse(text: &str) -> Option<Terms> {
-        let (mut terms, mut rest) = (Vec::new(), text);
+        let mut terms = Vec::new();
+        let mut rest = text;
         loop {
             let (term, after) = term(rest)?;
             terms.push(term);
@@ -99,7 +100,8 @@ impl Term {
 
 /// Parses the first term, returning it and the remaining input.
 fn term(text: &str) -> Option<(Term, &str)> {
-    let (mut conditions, mut rest) = (Vec::new(), text);
+    let mut conditions = Vec::new();
+    let mut rest = text;
     while rest.starts_with(|first: char| first.is_ascii_digit()) {
         let end = rest.find(|next: char| !next.is_ascii_digit() && next != '.')?;
         let (number, after) = rest.split_at(end);

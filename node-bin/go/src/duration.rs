@@ -89,7 +89,8 @@ pub fn format(duration: Duration) -> String {
         n if n < SECOND => format!("{}ms", decimal(n, MILLISECOND)),
         n => {
             let seconds = n / SECOND;
-            let (hours, minutes) = (seconds / 3600, seconds / 60 % 60);
+            let hours = seconds / 3600;
+            let minutes = seconds / 60 % 60;
             let seconds = decimal(n % (60 * SECOND), SECOND);
             match (hours, minutes) {
                 (0, 0) => format!("{seconds}s"),

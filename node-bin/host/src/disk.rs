@@ -49,7 +49,8 @@ impl Volume {
     pub fn of(dir: PathBuf) -> Volume {
         let is_real_root = is_initial_namespace(&read("/proc/self/uid_map")) && geteuid().is_root();
         let reserves_for_root = |dir: rustix::fs::Stat| {
-            let (major, minor) = (rustix::fs::major(dir.st_dev), rustix::fs::minor(dir.st_dev));
+            let major = rustix::fs::major(dir.st_dev);
+            let minor = rustix::fs::minor(dir.st_dev);
             reserves_for_root(&read("/proc/self/mountinfo"), &format!("{major}:{minor}"))
         };
         Volume {

@@ -206,7 +206,8 @@ impl GrpcProxy {
             self.dial_keepalive_time,
             self.dial_keepalive_timeout,
         ]);
-        (config.timeout, config.request_bytes_max) = (Duration::MAX, usize::MAX);
+        config.timeout = Duration::MAX;
+        config.request_bytes_max = usize::MAX;
         config.response_window = *WINDOW_BYTES as u32;
         // Reject a client certificate that has a common name. A member that runs with `--client-cert-auth` would
         // authenticate all of the proxy's clients as the user with that name.
@@ -240,7 +241,8 @@ impl GrpcProxy {
     }
 
     fn advertised(&self, namespace: &Namespace) -> Result<Advertised, ProxyError> {
-        let (url, ttl) = (self.advertise_client_url.clone(), self.resolver_ttl);
+        let url = self.advertise_client_url.clone();
+        let ttl = self.resolver_ttl;
         if self.resolver_prefix.is_empty() {
             return Ok(Advertised {
                 url,

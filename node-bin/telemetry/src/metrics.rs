@@ -75,8 +75,10 @@ impl Metrics {
             }
         }
         let exporter = Exporters::new(builder.build_recorder());
-        let (handle, counters) = (exporter.main.handle(), Arc::<Counters>::default());
-        let (numerous, backups) = (exporter.numerous.handle(), exporter.backups.handle());
+        let handle = exporter.main.handle();
+        let counters = Arc::<Counters>::default();
+        let numerous = exporter.numerous.handle();
+        let backups = exporter.backups.handle();
         let recorder = CountingRecorder {
             exporter,
             counters: counters.clone(),

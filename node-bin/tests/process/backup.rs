@@ -141,7 +141,8 @@ fn a_restore_can_raise_the_revision_above_all_seen_ones() {
 #[test]
 fn command_lines_of_etcdctl_work() {
     let (member, snapshot, dir) = saved();
-    let (url, to) = (url(member.ports.client), dir.path().join("new.db"));
+    let url = url(member.ports.client);
+    let to = dir.path().join("new.db");
     let bare = url.strip_prefix("http://").unwrap();
     let slash = format!("{url}/");
     for options in [

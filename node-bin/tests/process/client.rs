@@ -98,7 +98,8 @@ async fn calls_and_renewals_leave_a_member_that_hangs() {
     let mut members = cluster.start_leader_first();
     members.reverse();
     let ports = ports(&members);
-    let (connected, hurried) = (at_first(&ports).await, at_first(&ports).await);
+    let connected = at_first(&ports).await;
+    let hurried = at_first(&ports).await;
     let (mut proxy, proxied) = started(&ports[..1], &["--endpoints-auto-sync-interval=100ms"]);
     let lease = connected.lease(24).await.unwrap();
     let of_proxied = proxied.lease(24).await.unwrap();
@@ -127,7 +128,8 @@ async fn calls_and_renewals_leave_a_member_that_hangs() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_without_a_leader_is_left_by_all_calls_that_need_one() {
-    let (cluster, data) = (Cluster::new(2, &[]), tempfile::tempdir().unwrap());
+    let cluster = Cluster::new(2, &[]);
+    let data = tempfile::tempdir().unwrap();
     let mut alone = cluster.start();
     alone.pop();
     let has_leader = || alone[0].metric("etcd_server_has_leader") != Some(0.0);

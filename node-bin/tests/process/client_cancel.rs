@@ -89,7 +89,9 @@ async fn a_watch_and_a_list_miss_nothing_when_their_calls_are_dropped() {
     for key in ["k1", "k2", "k3"] {
         client.put(key, "").await.unwrap();
     }
-    let (mut pages, mut listed, mut watched) = (client.pages("k", 1), Vec::new(), Vec::new());
+    let mut pages = client.pages("k", 1);
+    let mut listed = Vec::new();
+    let mut watched = Vec::new();
     for polls in (1..20).cycle() {
         if listed.len() < 3
             && let Some(page) = at_most(polls, pages.next()).await

@@ -59,19 +59,22 @@ async fn cleanup_and_lost_leave_a_member_that_hangs() {
     let hold = async |name| {
         // Without pings, only a call can find that the member hangs.
         let mut config = config([ports[0]]);
-        (config.timeout, config.keepalive_time) = (Duration::from_secs(3), 100 * DEADLINE);
+        config.timeout = Duration::from_secs(3);
+        config.keepalive_time = 100 * DEADLINE;
         let client = Client::new(config).unwrap();
         let held = client.lock(name, TTL).await.unwrap();
         let all = crate::client::config(ports.clone()).endpoints;
         client.set_endpoints(&all).unwrap();
         held
     };
-    let (left, revoked) = (hold("left").await, hold("revoked").await);
+    let left = hold("left").await;
+    let revoked = hold("revoked").await;
     let mut lost = pin!(revoked.lost());
     assert_pending(&mut lost).await;
     members[0].signal(Signal::STOP);
     assert!(left.leave().now_or_never().is_none());
-    let (other, id) = (client([ports[2]]), revoked.key().lease);
+    let other = client([ports[2]]);
+    let id = revoked.key().lease;
     other.call(LeaseRevokeRequest { id }).await.unwrap();
     timeout(DEADLINE, lost).await.unwrap();
     assert_becomes_free(&other, "left").await;
@@ -95,7 +98,8 @@ async fn a_lock_whose_answer_is_lost_is_taken_once() {
     // Each round loses the answer of a later step.
     for step in 1.. {
         client.get("k").await.unwrap();
-        let (mut taking, mut polls) = (pin!(client.try_lock("l", TTL)), 0);
+        let mut taking = pin!(client.try_lock("l", TTL));
+        let mut polls = 0;
         let taken = poll_fn(|cx| {
             let poll = taking.poll_unpin(cx);
             polls += 1;

@@ -102,7 +102,8 @@ async fn a_transaction_runs_one_of_its_branches() {
             .await
             .unwrap()
     };
-    let (first, second) = (claim("a").await, claim("b").await);
+    let first = claim("a").await;
+    let second = claim("b").await;
     assert!(first.succeeded && first.found.is_empty() && !second.succeeded);
     let [None, Some(read)] = &second.found[..] else {
         panic!("{second:?}");
@@ -156,7 +157,8 @@ async fn the_pages_of_a_list_are_from_one_revision() {
     for key in ["p", "p/1", "p/1\0", "p/2", "p/3", "p/4", "q"] {
         client.put(key, "").await.unwrap();
     }
-    let (mut pages, mut late) = (client.pages("p/", 2), client.pages("p/", 2));
+    let mut pages = client.pages("p/", 2);
+    let mut late = client.pages("p/", 2);
     assert_eq!(
         keys(&pages.next().await.unwrap().unwrap()),
         ["p/1", "p/1\0"]
@@ -178,7 +180,8 @@ async fn a_list_and_its_watch_see_each_write_once() {
     const WRITES: usize = 100;
     let (client, _member) = served();
     let name = |number| format!("k{number:03}");
-    let (writer, mut begun) = (client.clone(), client.watch_prefix("k").await.unwrap());
+    let writer = client.clone();
+    let mut begun = client.watch_prefix("k").await.unwrap();
     let writes = tokio::spawn(async move {
         for number in 0..WRITES {
             writer.put(name(number), "").await.unwrap();

@@ -166,7 +166,8 @@ fn revoked_certificates_and_other_names_are_refused() {
         )
     };
     let good = client(8, &["a.example"]);
-    let (revoked, other) = (client(9, &["a.example"]), client(10, &["b.example"]));
+    let revoked = client(9, &["a.example"]);
+    let other = client(10, &["b.example"]);
     let mut flags = mutual(&files);
     let (_, der) = authority.revoke(&[9]);
     flags.push(flag("client-crl-file", &files.write("crl", der)));
@@ -222,13 +223,15 @@ fn a_certificate_names_no_user_of_the_json_gateway() {
 #[ignore = "needs Go"]
 fn etcd_s_client_calls_over_tls_while_certificates_change() {
     let etcdctl = Etcdctl::find();
-    let (before, after) = (Authority::new("before"), Authority::new("after"));
+    let before = Authority::new("before");
+    let after = Authority::new("after");
     let files = Files::new(&before, LEAF);
     let mut flags = mutual(&files);
     flags.push("--client-cert-auth".into());
     let secure = Secure::start(&flags);
     let run = |client: &Files, command: &[&str]| secure.run(&etcdctl, client, command);
-    let (old, new) = (Files::new(&before, LEAF), Files::new(&after, LEAF));
+    let old = Files::new(&before, LEAF);
+    let new = Files::new(&after, LEAF);
     assert_eq!(run(&old, &["put", "a", "1"]), Ok("OK\n".into()));
     assert_eq!(run(&old, &["get", "a"]), Ok("a\n1\n".into()));
     assert!(run(&new, &["get", "a"]).is_err());
@@ -246,7 +249,8 @@ fn etcd_s_client_calls_over_tls_while_certificates_change() {
 #[test]
 #[ignore = "needs Go and curl"]
 fn with_client_cert_auth_a_certificate_names_the_user() {
-    let (etcdctl, curl) = (Etcdctl::find(), Curl::find());
+    let etcdctl = Etcdctl::find();
+    let curl = Curl::find();
     let authority = Authority::new("ca");
     let files = Files::new(&authority, LEAF);
     let mut flags = mutual(&files);
@@ -259,7 +263,8 @@ fn with_client_cert_auth_a_certificate_names_the_user() {
         };
         Files::new(&authority, leaf)
     };
-    let (root, ann) = (of("root"), of("ann"));
+    let root = of("root");
+    let ann = of("ann");
     let run = |client, command: &str| {
         let words: Vec<&str> = command.split(' ').collect();
         secure.run(&etcdctl, client, &words)
@@ -434,7 +439,8 @@ fn http_and_https_share_an_address_and_http_may_have_its_own() {
     let curl = Curl::find();
     let files = Files::new(&Authority::new("ca"), LEAF);
     let data = tempfile::tempdir().unwrap();
-    let (ports, http) = (Ports::free(), Ports::free().client);
+    let ports = Ports::free();
+    let http = Ports::free().client;
     let mut both = command("m", data.path(), ports);
     let address = format!("127.0.0.1:{}", ports.client);
     both.args([

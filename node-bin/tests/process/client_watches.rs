@@ -52,7 +52,8 @@ async fn a_watch_fails_for_good_when_the_revision_went_back() {
 
 #[tokio::test]
 async fn a_watch_fails_at_another_cluster() {
-    let ((client, _first), (other, second)) = (served(), served());
+    let (client, _first) = served();
+    let (other, second) = served();
     let mut watch = client.watch_prefix("k").await.unwrap();
     other.put("k", "foreign").await.unwrap();
     let endpoints = config([second.ports.client]).endpoints;

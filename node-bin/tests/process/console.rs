@@ -125,7 +125,8 @@ fn only_its_own_page_reads_the_data_and_with_auth_names_need_a_token() {
 #[test]
 fn it_shows_all_members_and_a_bad_answer_costs_the_cells_of_one() {
     let cluster = Cluster::new(3, &[]);
-    let (mut members, ports) = (cluster.start(), cluster.ports.clone());
+    let mut members = cluster.start();
+    let ports = cluster.ports.clone();
     // As with Go's server, the others have only its metrics.
     drop(members.remove(1));
     let mut without = cluster.command(1);
@@ -174,7 +175,9 @@ fn it_shows_all_members_and_a_bad_answer_costs_the_cells_of_one() {
     ] {
         let (runs, has_ended) = mpsc::channel::<()>();
         thread::scope(|threads| {
-            let (impostor, answer, _runs) = (&impostor, &answer, runs);
+            let impostor = &impostor;
+            let answer = &answer;
+            let _runs = runs;
             threads.spawn(move || answer_readings(impostor, answer, &has_ended));
             expect(port, note, |data| {
                 let says = data["members"][2]["note"].as_str().unwrap_or_default();
@@ -202,7 +205,8 @@ fn requests_that_wait_for_a_silent_member_leave_connections_for_probes() {
 
 /// Sends this answer to each request for a reading, and keeps its connection open. Closes all others.
 fn answer_readings(listener: &TcpListener, answer: &str, has_ended: &mpsc::Receiver<()>) {
-    let (mut open, timeout) = (Vec::new(), Some(Duration::from_secs(1)));
+    let mut open = Vec::new();
+    let timeout = Some(Duration::from_secs(1));
     while has_ended.try_recv() == Err(TryRecvError::Empty) {
         let Ok((mut stream, _)) = listener.accept() else {
             thread::sleep(Duration::from_millis(10));

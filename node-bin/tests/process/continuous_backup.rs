@@ -45,7 +45,8 @@ struct Backup {
 
 impl Backup {
     fn in_folder() -> Backup {
-        let (dir, key) = (tempfile::tempdir().unwrap(), pq::Identity::generate());
+        let dir = tempfile::tempdir().unwrap();
+        let key = pq::Identity::generate();
         fs::create_dir(dir.path().join("bucket")).unwrap();
         let text = format!("# created by a test\n{}\n", key.to_string().expose_secret());
         fs::write(dir.path().join("key"), text).unwrap();
@@ -470,16 +471,12 @@ fn a_member_starts_without_its_folder_and_sends_once_that_is_back() {
 
 #[test]
 fn a_start_with_incomplete_settings_fails_without_a_connection() {
-    let (dir, listener) = (
-        tempfile::tempdir().unwrap(),
-        TcpListener::bind("127.0.0.1:0").unwrap(),
-    );
+    let dir = tempfile::tempdir().unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = url(listener.local_addr().unwrap().port());
     let endpoint = ("AWS_ENDPOINT_URL", &endpoint[..]);
-    let (id, secret) = (
-        ("AWS_ACCESS_KEY_ID", "id"),
-        ("AWS_SECRET_ACCESS_KEY", "hidden"),
-    );
+    let id = ("AWS_ACCESS_KEY_ID", "id");
+    let secret = ("AWS_SECRET_ACCESS_KEY", "hidden");
     let private = pq::Identity::generate().to_string();
     let s3 = "s3://bucket/path";
     #[rustfmt::skip]

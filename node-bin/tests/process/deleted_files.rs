@@ -29,7 +29,8 @@ fn end_after(data: &Path, flags: &[&str], harm: impl FnOnce()) -> (i64, String) 
 #[test]
 fn a_sole_member_whose_directory_is_deleted_saves_its_data_and_founds_no_new_cluster() {
     let root = tempfile::tempdir().unwrap();
-    let (data, restored) = (root.path().join("m"), root.path().join("restored"));
+    let data = root.path().join("m");
+    let restored = root.path().join("restored");
     let (revision, reason) = end_after(&data, &[], || fs::remove_dir_all(&data).unwrap());
     let (_, backup) = reason.split_once("to the snapshot file ").expect(&reason);
     assert!(refusal(command("m", &data, Ports::free())).contains(backup));
@@ -97,7 +98,8 @@ fn a_replacement_joins_next_to_a_rescued_snapshot() {
 #[test]
 fn a_member_whose_log_is_moved_away_ends_and_starts_when_it_is_back() {
     let data = tempfile::tempdir().unwrap();
-    let (wal, aside) = (data.path().join("member/wal"), data.path().join("aside"));
+    let wal = data.path().join("member/wal");
+    let aside = data.path().join("aside");
     let (revision, reason) = end_after(data.path(), &[], || fs::rename(&wal, &aside).unwrap());
     assert!(!reason.contains("its data"), "{reason}");
     fs::rename(&aside, &wal).unwrap();
@@ -107,7 +109,8 @@ fn a_member_whose_log_is_moved_away_ends_and_starts_when_it_is_back() {
 #[test]
 fn a_member_whose_database_is_replaced_by_a_copy_ends() {
     let data = tempfile::tempdir().unwrap();
-    let (database, copy) = (data.path().join("member/snap/db"), data.path().join("copy"));
+    let database = data.path().join("member/snap/db");
+    let copy = data.path().join("copy");
     let (_, reason) = end_after(data.path(), &[], || {
         fs::copy(&database, &copy).unwrap();
         fs::rename(&copy, &database).unwrap();
@@ -117,8 +120,10 @@ fn a_member_whose_database_is_replaced_by_a_copy_ends() {
 
 #[test]
 fn a_sole_member_does_not_wait_for_a_healing_and_creates_nothing_in_the_way_of_its_files() {
-    let (data, flags) = (tempfile::tempdir().unwrap(), ["--self-heal"]);
-    let (files, aside) = (data.path().join("member"), data.path().join("aside"));
+    let data = tempfile::tempdir().unwrap();
+    let flags = ["--self-heal"];
+    let files = data.path().join("member");
+    let aside = data.path().join("aside");
     let (revision, _) = end_after(data.path(), &flags, || fs::rename(&files, &aside).unwrap());
     let mut member = MemberProcess::spawn_alone(data.path(), &flags);
     waits_for(&member, "If there are no others");

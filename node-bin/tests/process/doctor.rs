@@ -45,7 +45,8 @@ fn findings(json: &Value) -> Value {
 #[test]
 fn it_finds_the_other_members_and_names_the_one_that_is_down() {
     let cluster = Cluster::new(3, &[]);
-    let (mut members, ports) = (cluster.start(), cluster.ports[0]);
+    let mut members = cluster.start();
+    let ports = cluster.ports[0];
     let steady = "--only=reach,split,unwell,cut-off,quorum,leader,corrupt,quota,clock,certificate,open,files,versions";
     expect(
         ports,
@@ -145,10 +146,8 @@ fn it_tells_a_good_backup_from_a_damaged_and_a_foreign_one() {
         member
     });
     let file = data.path().join("backup.db");
-    let (path, option) = (
-        file.to_str().unwrap(),
-        format!("--backup={}", file.display()),
-    );
+    let path = file.to_str().unwrap();
+    let option = format!("--backup={}", file.display());
     let endpoint = url(own.ports.client);
     output_of(&["snapshot", "save", path, "--endpoints", &endpoint]);
     own.put("key", "later").unwrap();
@@ -175,7 +174,8 @@ fn it_tells_a_good_backup_from_a_damaged_and_a_foreign_one() {
 #[test]
 fn with_auth_and_without_a_majority_it_reads_the_metrics() {
     let cluster = Cluster::new(2, &["--bcrypt-cost=4"]);
-    let (mut members, ports) = (cluster.start(), cluster.ports[0]);
+    let mut members = cluster.start();
+    let ports = cluster.ports[0];
     for (words, if_repeated) in [
         ("user add root:secret", "already exists"),
         ("user grant-role root root", "granted"),
@@ -201,10 +201,8 @@ fn with_auth_and_without_a_majority_it_reads_the_metrics() {
 #[test]
 fn at_a_learner_it_judges_that_one_and_asks_for_a_voter() {
     let data = tempfile::tempdir().unwrap();
-    let (leader, ports) = (
-        MemberProcess::alone(&data.path().join("m"), &[]),
-        Ports::free(),
-    );
+    let leader = MemberProcess::alone(&data.path().join("m"), &[]);
+    let ports = Ports::free();
     leader.call(request::add_learner(url(ports.peer))).unwrap();
     let path = data.path().join("added");
     let _learner = MemberProcess::serving(join("added", &path, ports, leader.ports), ports);
@@ -216,18 +214,18 @@ fn at_a_learner_it_judges_that_one_and_asks_for_a_voter() {
 
 #[test]
 fn it_reads_the_metrics_elsewhere_and_names_a_full_prefix() {
-    let (data, more) = (tempfile::tempdir().unwrap(), Ports::free());
-    let (http, ports) = (url(more.client), Ports::free());
+    let data = tempfile::tempdir().unwrap();
+    let more = Ports::free();
+    let http = url(more.client);
+    let ports = Ports::free();
     let mut member = command("m", data.path(), ports);
     member.args([
         &format!("--listen-client-http-urls={http}"),
         "--quota-prefix=/full/=1",
     ]);
     let member = MemberProcess::serving(member, ports);
-    let (only, named) = (
-        "--only=cut-off,prefix,reach",
-        format!("--metrics-urls={http}/metrics"),
-    );
+    let only = "--only=cut-off,prefix,reach";
+    let named = format!("--metrics-urls={http}/metrics");
     expect(ports, only, 1, |json| json["verdict"] == "unknown");
     expect(ports, &format!("{only} {named}"), 0, |json| {
         json["verdict"] == "fine"
@@ -241,7 +239,8 @@ fn it_reads_the_metrics_elsewhere_and_names_a_full_prefix() {
 #[test]
 fn it_confirms_matching_hashes_and_gives_shared_advice_once() {
     let cluster = Cluster::new(3, &[]);
-    let (mut members, ports) = (cluster.start(), cluster.ports[0]);
+    let mut members = cluster.start();
+    let ports = cluster.ports[0];
     patiently("hashes confirmed", || {
         run(ports, "doctor --hash")
             .1

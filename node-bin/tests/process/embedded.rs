@@ -215,7 +215,8 @@ async fn a_call_needs_a_user_if_auth_is_on() {
     let dir = tempfile::tempdir().unwrap();
     let member = alone(dir.path()).await;
     let client = member.client();
-    let (name, role) = ("root", "root");
+    let name = "root";
+    let role = "root";
     let user = request::add_user(name, "secret");
     let _: AuthUserAddResponse = client
         .call("/etcdserverpb.Auth/UserAdd", user)
@@ -257,7 +258,8 @@ async fn a_call_needs_a_user_if_auth_is_on() {
 async fn a_watch_ends_when_it_is_dropped_and_when_the_member_stops() {
     let dir = tempfile::tempdir().unwrap();
     let member = alone(dir.path()).await;
-    let (client, metrics) = (member.client(), member.metrics().clone());
+    let client = member.client();
+    let metrics = member.metrics().clone();
     let handled = |code: &str| {
         let watch = r#"grpc_method="Watch",grpc_service="etcdserverpb.Watch""#;
         let series = format!("grpc_server_handled_total{{{watch},grpc_code=\"{code}\"}}");

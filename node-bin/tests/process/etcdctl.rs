@@ -144,7 +144,8 @@ fn an_unknown_or_missing_command_fails_in_every_tool() {
 fn etcdctl_works_on_files_as_until_3_5() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name| dir.path().join(name).display().to_string();
-    let (file, restored) = (path("backup.db"), path("restored"));
+    let file = path("backup.db");
+    let restored = path("restored");
     let member = MemberProcess::alone(&dir.path().join("old"), &[]);
     member.put("k", "v").unwrap();
     let endpoint = url(member.ports.client);
@@ -287,7 +288,8 @@ fn a_password_comes_from_a_pipe_and_is_not_shown() {
 #[test]
 fn a_backup_job_waits_for_a_restart_and_needs_no_authentication_for_its_user() {
     let dir = tempfile::tempdir().unwrap();
-    let (ports, file) = (Ports::free(), dir.path().join("backup.db"));
+    let ports = Ports::free();
+    let file = dir.path().join("backup.db");
     let line = "--user=root:secret --dial-timeout=30s --command-timeout=30s snapshot save";
     let mut job = tool::etcdctl(ports, line)
         .arg(&file)

@@ -28,7 +28,8 @@ fn etcdctl(endpoint: &str, words: &str) -> Command {
 /// An HTTP proxy whose tunnels all lead to one port. Returns its port, and the head of each request.
 fn bastion(to: u16) -> (u16, Receiver<Vec<String>>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (port, (asked, heads)) = (listener.local_addr().unwrap().port(), mpsc::channel());
+    let port = listener.local_addr().unwrap().port();
+    let (asked, heads) = mpsc::channel();
     thread::spawn(move || {
         for mut near in listener.incoming().flatten() {
             let lines = BufReader::new(&near).lines().map_while(Result::ok);

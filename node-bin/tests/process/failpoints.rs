@@ -143,10 +143,12 @@ fn a_leader_with_a_slow_disk_renews_leases_beside_puts() {
     let cluster = Cluster::new(3, &["--election-timeout=3000"]);
     let members = three(&cluster);
     let other = &members[1].process;
-    let (lease, ttl) = (1, 60);
+    let lease = 1;
+    let ttl = 60;
     other.grant(lease, ttl);
     members[0].set("raftBeforeSave", "sleep(1500)");
-    let (ports, renewed) = (other.ports, AtomicBool::new(false));
+    let ports = other.ports;
+    let renewed = AtomicBool::new(false);
     thread::scope(|scope| {
         scope.spawn(|| {
             let deadline = Instant::now() + Duration::from_secs(60);
@@ -186,8 +188,12 @@ fn a_leader_whose_disk_hangs_in_a_quiet_cluster_hands_over_and_sends_its_clients
     const HANGS: &str = "etcdserver: the disk of this member does not complete a write";
     let cluster = Cluster::new(3, &[]);
     let members = three(&cluster);
-    let (leader, other) = (&members[0].process, &members[1].process);
-    let (renewed, abandoned, revoked, ttl) = (1, 2, 3, 8);
+    let leader = &members[0].process;
+    let other = &members[1].process;
+    let renewed = 1;
+    let abandoned = 2;
+    let revoked = 3;
+    let ttl = 8;
     other.grant(revoked, 60);
     other.grant(renewed, ttl);
     other.grant(abandoned, ttl);

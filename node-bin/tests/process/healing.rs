@@ -238,7 +238,8 @@ fn two_of_five_take_turns() {
 #[test]
 fn what_is_no_damage_ends_a_member_as_without_the_flag() {
     let (cluster, members) = with_one_stopped();
-    let (before, dir) = (listed(&members[0]), cluster.path(2));
+    let before = listed(&members[0]);
+    let dir = cluster.path(2);
     let refused = |at, flag: String, text| {
         let mut command = healing(command(&format!("n{at}"), &dir, Ports::free()));
         command.args([format!("--initial-cluster={}", cluster.list()), flag]);
@@ -262,7 +263,8 @@ fn what_is_no_damage_ends_a_member_as_without_the_flag() {
 #[test]
 fn a_healing_goes_on_after_each_kill() {
     let (cluster, members) = with_one_stopped();
-    let (old, dir) = (id_of_last(&members[0]), cluster.path(2));
+    let old = id_of_last(&members[0]);
+    let dir = cluster.path(2);
     fs::write(dir.join(DB), [0; 8192]).unwrap();
     // At the usual speed a learner waits for 10 s, so none of these starts gets to the end.
     let slow = |line| {
@@ -285,7 +287,8 @@ fn a_healing_goes_on_after_each_kill() {
 #[ignore = "needs strace"]
 fn the_liveness_probe_keeps_passing_while_the_new_database_is_opened() {
     let (cluster, members) = with_one_stopped();
-    let (old, dir) = (id_of_last(&members[0]), cluster.path(2));
+    let old = id_of_last(&members[0]);
+    let dir = cluster.path(2);
     fs::remove_dir_all(&dir).unwrap();
     let server = healing(cluster.command(2));
     let mut traced = Command::new("strace");
@@ -309,7 +312,8 @@ fn the_liveness_probe_keeps_passing_while_the_new_database_is_opened() {
 #[test]
 fn without_a_majority_or_after_its_removal_a_member_changes_nothing() {
     let (cluster, mut members) = with_one_stopped();
-    let (old, dir) = (id_of_last(&members[0]), cluster.path(2));
+    let old = id_of_last(&members[0]);
+    let dir = cluster.path(2);
     members.pop().unwrap().terminate();
     fs::write(dir.join(DB), [0; 8192]).unwrap();
     let waits_for = |text: &str| {
@@ -371,7 +375,8 @@ fn a_leader_whose_read_meets_damage_votes_until_the_others_are_a_majority() {
     members.pop().unwrap().terminate();
     members.push(spawn(&cluster, 2));
     members[2].until(SERVING);
-    let (old, mark) = (id_of_last(&members[0]), "MARK".repeat(5000));
+    let old = id_of_last(&members[0]);
+    let mark = "MARK".repeat(5000);
     eventually("put", || members[2].put("old", &mark).is_ok());
     // Later rows keep commits away from its leaf.
     for key in 0..20 {
@@ -388,10 +393,8 @@ fn a_leader_whose_read_meets_damage_votes_until_the_others_are_a_majority() {
     });
     members.remove(0).terminate();
     let path = cluster.path(2).join(DB);
-    let (content, file) = (
-        fs::read(&path).unwrap(),
-        fs::File::options().write(true).open(&path).unwrap(),
-    );
+    let content = fs::read(&path).unwrap();
+    let file = fs::File::options().write(true).open(&path).unwrap();
     for at in (0..content.len()).filter(|at| content[*at..].starts_with(b"MARKMARK")) {
         file.write_all_at(b"x", at as u64).unwrap();
     }

@@ -181,7 +181,8 @@ fn the_start_of_one_restored_database_does_not_vouch_for_the_next() {
     let split = Split::used(&[]);
     fs::remove_dir_all(split.path("wal")).unwrap();
     split.restore("wal");
-    let (database, restored) = (split.path("data/member/snap/db"), split.path("restored"));
+    let database = split.path("data/member/snap/db");
+    let restored = split.path("restored");
     fs::copy(&database, &restored).unwrap();
     let member = split.start(&[NO_FLUSH]);
     let record = split.path("data/member/snap/db.started");
@@ -216,7 +217,8 @@ fn a_database_before_the_snapshot_is_damaged_only_if_a_meta_page_is_invalid() {
 
 #[test]
 fn the_log_of_another_cluster_is_refused() {
-    let (split, other) = (Split::used(&[]), Split::used(&[]));
+    let split = Split::used(&[]);
+    let other = Split::used(&[]);
     put_keys(&other.start(&[]), 0..5);
     fs::remove_dir_all(split.path("wal")).unwrap();
     fs::rename(other.path("wal"), split.path("wal")).unwrap();
@@ -306,7 +308,8 @@ fn a_removed_member_can_be_forced_to_become_a_cluster() {
 #[test]
 fn a_learner_can_be_forced_to_become_a_cluster_before_its_database_knows_it() {
     let split = Split::used(&[]);
-    let (voter, ports) = (split.start(&[]), Ports::free());
+    let voter = split.start(&[]);
+    let ports = Ports::free();
     voter.call(request::add_learner(url(ports.peer))).unwrap();
     let list = format!(
         "--initial-cluster=m={},l={}",

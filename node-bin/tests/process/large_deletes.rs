@@ -12,7 +12,8 @@ use crate::{
 #[test]
 #[ignore = "needs namespaces"]
 fn the_tools_tell_a_delete_that_is_too_large_to_watch_from_a_compaction() {
-    let (data, ports) = (tempfile::tempdir().unwrap(), Ports::free());
+    let data = tempfile::tempdir().unwrap();
+    let ports = Ports::free();
     let meminfo = data.path().join("meminfo");
     fs::write(&meminfo, "MemTotal: 49152 kB\n").unwrap();
     let server = command("m", &data.path().join("m"), ports);

@@ -83,7 +83,8 @@ fn the_memory_of_a_member_does_not_follow_the_length_of_a_response() {
     let read = request::range("\0", "\x01");
     let mut success = vec![op(read); 1500];
     success.push(op(request::put("written", "")));
-    let (revision, request) = (member.revision(), request::txn(success));
+    let revision = member.revision();
+    let request = request::txn(success);
     let refused = member.call(request);
     assert_eq!(refused.unwrap_err().code(), tonic::Code::ResourceExhausted);
     assert_eq!(member.revision(), revision + 1);

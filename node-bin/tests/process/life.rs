@@ -124,7 +124,8 @@ fn a_port_in_use_is_reported_before_the_disk_is_changed() {
 #[test]
 fn a_member_without_its_log_is_told_of_the_flag_for_its_directory() {
     let dir = tempfile::tempdir().unwrap();
-    let (data, wal) = (dir.path().join("m"), dir.path().join("wal"));
+    let data = dir.path().join("m");
+    let wal = dir.path().join("wal");
     let wal_flag = format!("--wal-dir={}", wal.display());
     let mut member = MemberProcess::alone(&data, &[&wal_flag]);
     member.put("key", "value").unwrap();
@@ -362,7 +363,8 @@ fn a_leader_that_loses_its_majority_says_so() {
     let cluster = Cluster::new(2, &[]);
     let mut members = cluster.start_leader_first();
     let header = members[0].put("key", "value").unwrap().header.unwrap();
-    let (id, term) = (MemberId(header.member_id), header.raft_term);
+    let id = MemberId(header.member_id);
+    let term = header.raft_term;
     drop(members.pop());
     let stepped = format!("{id} stepped down to follower since quorum is not active");
     members[0].until(&stepped);

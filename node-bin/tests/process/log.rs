@@ -53,7 +53,8 @@ impl Unheard {
 
 #[test]
 fn a_member_whose_log_is_not_read_serves_and_ends_on_a_signal() {
-    let (data, ports) = (tempfile::tempdir().unwrap(), Ports::free());
+    let data = tempfile::tempdir().unwrap();
+    let ports = Ports::free();
     let mut member = Unheard::member(data.path(), ports);
     ports.put("key", "value").unwrap();
     assert_eq!(get(ports.client, "/livez").0, 200);
@@ -68,7 +69,8 @@ fn a_member_whose_log_is_not_read_serves_and_ends_on_a_signal() {
 
 #[test]
 fn an_output_that_is_read_again_gets_all_lines() {
-    let (data, ports) = (tempfile::tempdir().unwrap(), Ports::free());
+    let data = tempfile::tempdir().unwrap();
+    let ports = Ports::free();
     let mut member = Unheard::member(data.path(), ports);
     let journal = BufReader::new(member.journal.try_clone().unwrap());
     let lines = journal.lines().map(Result::unwrap);
@@ -176,7 +178,8 @@ fn a_failed_start_logs_the_lines_of_etcd_before_its_own() {
 
 #[test]
 fn questionable_settings_get_the_warnings_of_etcd() {
-    let (data, ports) = (tempfile::tempdir().unwrap(), Ports::free());
+    let data = tempfile::tempdir().unwrap();
+    let ports = Ports::free();
     let mut command = command("default", data.path(), ports);
     command.args([
         "--quota-backend-bytes=8589934593",

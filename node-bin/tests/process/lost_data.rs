@@ -144,13 +144,15 @@ fn a_forgotten_machine_does_not_stop_a_member_that_has_data() {
 fn a_restored_member_that_has_met_its_old_cluster_stays_down_until_its_note_is_deleted() {
     let cluster = Cluster::new(3, &[]);
     let mut members = grow(&cluster);
-    let (backup, data) = (cluster.path(9), cluster.path(0));
+    let backup = cluster.path(9);
+    let data = cluster.path(0);
     let [backup, data] = [&backup, &data].map(|path| path.to_str().unwrap());
     let Ports { client, peer, .. } = cluster.ports[0];
     output_of(&["snapshot", "save", "--endpoints", &url(client), backup]);
     assert_eq!(members[0].terminate().code(), Some(0));
     fs::remove_dir_all(data).unwrap();
-    let (list, peer) = (format!("--initial-cluster=n0={}", url(peer)), url(peer));
+    let list = format!("--initial-cluster=n0={}", url(peer));
+    let peer = url(peer);
     let urls = format!("--initial-advertise-peer-urls={peer}");
     output_of(&[
         "snapshot",
@@ -263,7 +265,8 @@ fn a_member_on_an_old_copy_of_its_directory_ends() {
     let mut members = cluster.start_leader_first();
     let mut follower = members.pop().unwrap();
     let at = cluster.position(follower.ports);
-    let (path, old) = (cluster.path(at), cluster.path(9));
+    let path = cluster.path(at);
+    let old = cluster.path(9);
     assert_eq!(follower.terminate().code(), Some(0));
     copy(&path, &old);
     follower = cluster.restart(at);

@@ -189,7 +189,8 @@ fn a_corrupt_member_is_replaced_once_a_day_and_its_alarm_is_cleared() {
 fn the_list_wins_over_member_commands() {
     let machines = Machines::listing(&[0, 1, 2]);
     let [n0, _n1, mut n2] = machines.start([0, 1, 2]);
-    let (peer_urls, is_learner) = (vec![url(machines.ports[3].peer)], true);
+    let peer_urls = vec![url(machines.ports[3].peer)];
+    let is_learner = true;
     let addition = MemberAddRequest {
         peer_urls,
         is_learner,

@@ -117,10 +117,8 @@ fn lack(metric: &Metric, scrape: &Scrape, bounds: &[f64]) -> Option<&'static str
         let bucket = buckets.filter(|sample| sample.label("le").unwrap().parse() == Ok(bound));
         bucket.map(|sample| sample.value).sum()
     };
-    let (all, is_etcds) = (
-        up_to(f64::INFINITY),
-        name.starts_with("etcd_") || name.starts_with("grpc_"),
-    );
+    let all = up_to(f64::INFINITY);
+    let is_etcds = name.starts_with("etcd_") || name.starts_with("grpc_");
     match () {
         () if all == 0.0 => Some("has no sample"),
         () if up_to(*last) == 0.0 => Some("has all samples in its last bucket"),

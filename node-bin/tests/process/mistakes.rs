@@ -42,7 +42,8 @@ fn an_expired_certificate_and_a_port_with_tls_are_recognized() {
             ..LEAF
         },
     );
-    let (data, ports) = (tempfile::tempdir().unwrap(), Ports::free());
+    let data = tempfile::tempdir().unwrap();
+    let ports = Ports::free();
     let mut command = command("m", data.path(), ports);
     command.arg(format!(
         "--listen-client-urls=https://127.0.0.1:{}",

@@ -103,7 +103,8 @@ proptest! {
             bytes.resize(bytes.len() + length, 9);
         }
         bytes.extend(&rest);
-        let (mut pieces, mut left) = (Vec::new(), &bytes[..]);
+        let mut pieces = Vec::new();
+        let mut left = &bytes[..];
         for cut in cuts.iter().cycle().take_while(|_| !bytes.is_empty()) {
             let (piece, after) = left.split_at((*cut).min(left.len()));
             pieces.push(Ok::<_, Infallible>(Frame::data(Bytes::copy_from_slice(piece))));

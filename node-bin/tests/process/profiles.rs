@@ -15,7 +15,8 @@ use crate::member::{DEADLINE, MemberProcess, Ports, command, eventually, get, se
 /// Returns a response and its decompressed body.
 fn get_gzip(port: u16, path: &str) -> (Response, Vec<u8>) {
     let mut response = send(port, "GET", path, &[("accept-encoding", "gzip")], "");
-    let (mut decoder, mut plain) = (GzDecoder::new(&mut response), Vec::new());
+    let mut decoder = GzDecoder::new(&mut response);
+    let mut plain = Vec::new();
     decoder.read_to_end(&mut plain).unwrap();
     (response, plain)
 }

@@ -73,7 +73,8 @@ async fn a_refusal_after_the_head_of_a_response_leads_to_the_next_member() {
     let member = MemberProcess::fresh(&[]);
     let members = [late_refusals().await, member.ports.client];
     // A proxy each, because it stays with the member that has answered.
-    let ((_one, writer), (_other, watcher)) = (started(&members, &[]), started(&members, &[]));
+    let (_one, writer) = started(&members, &[]);
+    let (_other, watcher) = started(&members, &[]);
     let writer = writer.with_metadata(headers(&[("grpc-timeout", "30S")]));
     assert_eq!(writer.put("k", "v").await.unwrap(), 2);
     Plain::open(&watcher, of_key(2)).await.expect(2, 2).await;
@@ -170,7 +171,8 @@ async fn watches_begin_and_stay_without_a_quorum() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_leaves_a_member_that_is_cut_off() {
-    let (cluster, data) = (Cluster::new(2, &[]), tempfile::tempdir().unwrap());
+    let cluster = Cluster::new(2, &[]);
+    let data = tempfile::tempdir().unwrap();
     let mut alone = cluster.start();
     alone.pop();
     // It stands for the majority.

@@ -30,7 +30,8 @@ fn a_members_file_cluster_of_0_1_2_restarts_with_its_ids_and_data() {
     assert!(copied.unwrap().success());
 
     let mut members = [1, 2, 3].map(|number| {
-        let (name, ports) = (format!("n{number}"), Ports::free());
+        let name = format!("n{number}");
+        let ports = Ports::free();
         let mut command = command(&name, &dir.path().join(&name), ports);
         command.current_dir(&dir).args([
             "--members-file=members",

@@ -58,7 +58,8 @@ fn seeds() -> std::ops::Range<u64> {
 /// The report of a repair, and the content of its output.
 fn repair(source: &Files, flags: &[&str]) -> (String, Option<(Beside, Keys)>) {
     let dir = tempfile::tempdir().unwrap();
-    let (data, output) = (dir.path().join("data"), dir.path().join("saved.db"));
+    let data = dir.path().join("data");
+    let output = dir.path().join("saved.db");
     fs::create_dir(&data).unwrap();
     for (path, bytes) in source {
         fs::create_dir_all(data.join(path).parent().unwrap()).unwrap();
@@ -118,7 +119,8 @@ fn damage(files: &mut Files, model: &Model, random: &mut SmallRng) -> String {
         0 => random.random_range(0..used.min(2 * PAGE)),
         _ => random.random_range(0..used),
     });
-    let (page, other) = (a / PAGE * PAGE, b / PAGE * PAGE);
+    let page = a / PAGE * PAGE;
+    let other = b / PAGE * PAGE;
     let kinds = [
         "cut",
         "zeroed",
@@ -156,7 +158,9 @@ fn damage(files: &mut Files, model: &Model, random: &mut SmallRng) -> String {
 
 #[test]
 fn the_output_is_the_model_at_the_revision_that_the_report_names() {
-    let (mut cases, mut saved, mut complete) = (0, 0, 0);
+    let mut cases = 0;
+    let mut saved = 0;
+    let mut complete = 0;
     for seed in seeds() {
         let (sound, model) = written(seed);
         let case = format!("seed {seed}");
@@ -297,7 +301,9 @@ fn the_log_shows_a_changed_value_in_pages_without_checksums() {
 fn a_member_that_refuses_to_start_comes_back_by_the_printed_command() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
-    let (data, saved, new) = (path("data"), path("saved.db"), path("new"));
+    let data = path("data");
+    let saved = path("saved.db");
+    let new = path("new");
     let member = MemberProcess::alone(data.as_ref(), &[]);
     for key in 0..20 {
         member.put(&format!("key{key}"), "value").unwrap();

@@ -42,9 +42,11 @@ async fn a_late_member_gets_a_snapshot_and_all_survive_a_kill() {
     }
     let dir = tempfile::tempdir().unwrap();
     let addresses = || [(); 3].map(|()| format!("127.0.0.1:{}", testkit::free_port()));
-    let (clients, peers) = (addresses(), addresses().join("\n"));
+    let clients = addresses();
+    let peers = addresses().join("\n");
     let start = |id: usize| {
-        let (dir, client) = (dir.path().display(), &clients[id - 1]);
+        let dir = dir.path().display();
+        let client = &clients[id - 1];
         let mut member = Command::new(env::current_exe().unwrap());
         member
             .args(["replicated_store::", "--nocapture"])

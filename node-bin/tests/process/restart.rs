@@ -118,7 +118,8 @@ fn a_member_announces_3_7_if_it_restarts_in_or_joins_a_cluster_of_that_version()
         assert!(versions.contains(r#""etcdserver":"3.7."#), "{versions}");
         member
     };
-    let (flag, ports) = (["--announced-server-version=3.7.5"], &cluster.ports);
+    let flag = ["--announced-server-version=3.7.5"];
+    let ports = &cluster.ports;
     stop(start(grown(&cluster, 0), ports[0], &flag, VERSION_SET));
     let first = announcing(0);
 

@@ -58,7 +58,8 @@ fn live_data_keeps_the_alarm_on_until_it_is_deleted_and_the_log_names_it() {
     assert_eq!(member.put("key", "").unwrap_err().message(), NO_SPACE);
 
     delete(&member, "/registry/reports/", "/registry/reports0");
-    let (revision, physical) = (member.revision(), false);
+    let revision = member.revision();
+    let physical = false;
     member
         .call(CompactionRequest { revision, physical })
         .unwrap();
@@ -209,7 +210,8 @@ fn an_alarm_that_a_person_has_raised_stays_unless_its_member_is_removed() {
     let mut member = MemberProcess::fresh(&["--unsafe-upkeep-speed=100"]);
     let learner = request::add_learner(url(Ports::free().peer));
     let added = member.call(learner).unwrap();
-    let (own, id) = (added.header.unwrap().member_id, added.member.unwrap().id);
+    let own = added.header.unwrap().member_id;
+    let id = added.member.unwrap().id;
     for member_id in [own, id] {
         let raise = request::alarm(AlarmAction::Activate, member_id, AlarmType::Nospace);
         member.call(raise).unwrap();

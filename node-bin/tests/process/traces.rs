@@ -50,7 +50,8 @@ impl Collector {
 
     /// Waits for the spans of these names; each may come in a request of its own.
     fn spans(&self, names: &[&str]) -> Vec<Span> {
-        let (begun, mut spans) = (Instant::now(), Vec::<Span>::new());
+        let begun = Instant::now();
+        let mut spans = Vec::<Span>::new();
         while !names
             .iter()
             .all(|name| spans.iter().any(|span| span.name == *name))
@@ -134,7 +135,8 @@ fn member(collector: &Collector, data: &tempfile::TempDir, rate: u32) -> MemberP
 
 #[test]
 fn a_call_is_recorded_if_its_caller_records_it() {
-    let (collector, data) = (Collector::start(), tempfile::tempdir().unwrap());
+    let collector = Collector::start();
+    let data = tempfile::tempdir().unwrap();
     let mut member = member(&collector, &data, 0);
     member.put("unrecorded", "").unwrap();
     let path = "/etcdserverpb.KV/Put";
@@ -192,7 +194,8 @@ fn a_call_is_recorded_if_its_caller_records_it() {
 
 #[test]
 fn calls_without_a_trace_are_recorded_at_the_sampling_rate() {
-    let (collector, data) = (Collector::start(), tempfile::tempdir().unwrap());
+    let collector = Collector::start();
+    let data = tempfile::tempdir().unwrap();
     let member = member(&collector, &data, 1_000_000);
     member.put("key", "value").unwrap();
     let future = request::get_at("key", 100);
@@ -247,7 +250,8 @@ fn a_collector_that_is_missing_stops_neither_calls_nor_the_end() {
 /// The fixture has the inner spans that etcd 3.7.3 sends for the same calls.
 #[test]
 fn inner_spans_are_those_of_go_s_server() {
-    let (collector, data) = (Collector::start(), tempfile::tempdir().unwrap());
+    let collector = Collector::start();
+    let data = tempfile::tempdir().unwrap();
     let mut member = member(&collector, &data, 1_000_000);
     let range = |range_end: &'static str, revision| request::range_at("foo", range_end, revision);
     let get = |key| request::op(request::get(key));

@@ -74,7 +74,8 @@ fn run(member: &MemberProcess, line: &str) -> Output {
 
 #[test]
 fn absent_keys_come_back_from_the_history_and_from_a_file() {
-    let (member, dir) = (MemberProcess::fresh(&[]), tempfile::tempdir().unwrap());
+    let member = MemberProcess::fresh(&[]);
+    let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("later.db").display().to_string();
     for (lease, key) in [(1, "a/leased"), (2, "a/ended"), (0x1f, "a/lock/1f")] {
         member.call(request::grant_lease(lease, 900)).unwrap();
@@ -231,7 +232,8 @@ fn without_progress_requests(member: Ports) -> Ports {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let client = listener.local_addr().unwrap().port();
     let copy = |from: &TcpStream, to: &TcpStream| {
-        let (mut from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
+        let mut from = from.try_clone().unwrap();
+        let mut to = to.try_clone().unwrap();
         thread::spawn(move || {
             let mut buffer = vec![0; 1 << 16];
             while let Ok(read @ 1..) = from.read(&mut buffer) {
@@ -424,10 +426,12 @@ fn disturbed_with_tmpdir(
     tmpdir: &Path,
     meanwhile: impl FnOnce(&Child) -> Answer,
 ) -> Output {
-    let ((hold, held), (release, released)) = (mpsc::channel(), mpsc::channel());
+    let (hold, held) = mpsc::channel();
+    let (release, released) = mpsc::channel();
     let first = Arc::new(Mutex::new(Some((hold, released))));
     let relay = Relay::start(0, member.ports.client, move |_| {
-        let (first, is_lost) = (Arc::clone(&first), Cell::new(false));
+        let first = Arc::clone(&first);
+        let is_lost = Cell::new(false);
         async move |step: Step<'_>| match step {
             Step::Request(bytes) if bytes.windows(OLD.len()).any(|it| it == OLD.as_bytes()) => {
                 if let Some((hold, released)) = first.lock().unwrap().take() {
@@ -448,7 +452,8 @@ fn disturbed_with_tmpdir(
     let mut tool = etcdctl(ports, &format!("undelete --prefix= --yes -w json {line}"));
     tool.env("TMPDIR", tmpdir);
     let tool = tool.stdout(Stdio::piped()).stderr(Stdio::piped());
-    let (tool, release) = (tool.spawn().unwrap(), release);
+    let tool = tool.spawn().unwrap();
+    let release = release;
     held.recv_timeout(DEADLINE).unwrap();
     release.send(meanwhile(&tool)).unwrap();
     tool.wait_with_output().unwrap()
@@ -499,10 +504,8 @@ fn a_write_without_an_answer_is_applied_once() {
 
 #[test]
 fn a_run_outlasts_a_compaction_and_can_be_interrupted_and_repeated() {
-    let (member, dir) = (
-        MemberProcess::fresh(&["--max-txn-ops=1"]),
-        tempfile::tempdir().unwrap(),
-    );
+    let member = MemberProcess::fresh(&["--max-txn-ops=1"]);
+    let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("later.db").display().to_string();
     let line = format!("--rev {}", deleted(&member, ["a", "b", "c"]));
     member.etcdctl(&format!("snapshot save {file}"));
@@ -525,7 +528,8 @@ fn a_run_outlasts_a_compaction_and_can_be_interrupted_and_repeated() {
 
 #[test]
 fn no_signal_leaves_the_copied_values_behind() {
-    let (member, dir) = (MemberProcess::fresh(&[]), tempfile::tempdir().unwrap());
+    let member = MemberProcess::fresh(&[]);
+    let dir = tempfile::tempdir().unwrap();
     let files = || fs::read_dir(&dir).unwrap().count();
     for signal in [Signal::INT, Signal::TERM, Signal::KILL] {
         let key = signal.as_raw().to_string();

@@ -113,8 +113,10 @@ fn paste(command: &str, dir: &Path, variables: &[(&str, &str)]) -> Output {
 
 #[test]
 fn exactly_the_objects_of_the_namespace_are_restored_from_either_source() {
-    let (kubernetes, dir) = (Kubernetes::new("/k8s", &[]), tempfile::tempdir().unwrap());
-    let (member, file) = (&kubernetes.member, dir.path().join("now.db"));
+    let kubernetes = Kubernetes::new("/k8s", &[]);
+    let dir = tempfile::tempdir().unwrap();
+    let member = &kubernetes.member;
+    let file = dir.path().join("now.db");
     let others = ["namespaces/shop2", "pods/shop2/web", "minions/shop"];
     kubernetes.put(&["secrets/shop/old"], ACTIVE);
     kubernetes.delete(&["secrets/shop/old"]);
@@ -181,7 +183,8 @@ fn encrypted_objects_need_a_revision_and_a_decision() {
     let kubernetes = Kubernetes::new("/registry", &[]);
     let encrypted = [NAMESPACE, "secrets/shop/held"];
     kubernetes.put(&encrypted, "k8s:enc:aescbc:v1:key:active");
-    let (expected, revision) = (kubernetes.state(), kubernetes.member.revision());
+    let expected = kubernetes.state();
+    let revision = kubernetes.member.revision();
     kubernetes.put(&encrypted, "k8s:enc:aescbc:v1:key:marked");
     kubernetes.delete(&OBJECTS);
     let error = kubernetes.refusal("--yes", "pass --rev");

@@ -170,7 +170,8 @@ fn a_volume_full_of_history_is_freed_by_compaction_and_defragmentation() {
 #[ignore = "needs namespaces"]
 fn backups_fail_at_once_while_the_database_lacks_space() {
     let data = tempfile::tempdir().unwrap();
-    let (volume, wal) = (data.path().join("m"), data.path().join("wal"));
+    let volume = data.path().join("m");
+    let wal = data.path().join("wal");
     let wal = format!("--wal-dir={}", wal.display());
     let member = alone_on_volume(&volume, 32, &[&wal, "--backend-batch-interval=1h"]);
     member.put("key", &"v".repeat(1_000_000)).unwrap();

@@ -20,7 +20,8 @@ fn program_log_and_metrics_name_version_and_commit() {
         "{version}"
     );
 
-    let (data, ports) = (tempfile::tempdir().unwrap(), Ports::free());
+    let data = tempfile::tempdir().unwrap();
+    let ports = Ports::free();
     let mut member = MemberProcess::spawn(command("m", &data.path().join("m"), ports), ports);
     let log = member.until(SERVING);
     assert!(log.iter().any(|line| line["git-sha"] == build), "{log:?}");

@@ -108,7 +108,8 @@ mod tests {
     /// Checks how bash completes the last of the words.
     fn complete(script: &str, program: &str, cases: &[(&str, &str)]) {
         // Values without words of their own are completed as files, of which there are none here.
-        let (dir, function) = (tempfile::tempdir().unwrap(), program.replace('-', "__"));
+        let dir = tempfile::tempdir().unwrap();
+        let function = program.replace('-', "__");
         for (words, expected) in cases {
             let call = format!(
                 "{script}\nCOMP_WORDS=({program} {words})\nCOMP_CWORD=$((${{#COMP_WORDS[@]}} - 1))\n\

@@ -65,7 +65,8 @@ async fn main() -> Outcome<()> {
         println!("`cargo xtask bench replica` runs this program");
         return Ok(());
     };
-    let (clients, length) = (clients.parse()?, Duration::from_millis(length.parse()?));
+    let clients = clients.parse()?;
+    let length = Duration::from_millis(length.parse()?);
     let urls = ports.iter().map(|port| format!("http://127.0.0.1:{port}"));
     let members: Vec<(u64, String)> = (1..).zip(urls).collect();
     let state = Sum {
@@ -86,9 +87,12 @@ async fn main() -> Outcome<()> {
     replicas[0].read(|_| ()).await?;
 
     let warm_up = load(&replicas, clients, WARM_UP).await?.len();
-    let (begun, cpu) = (Instant::now(), cpu_time()?);
+    let begun = Instant::now();
+    let cpu = cpu_time()?;
     let mut times = load(&replicas, clients, length).await?;
-    let (took, cpu, commands) = (begun.elapsed(), cpu_time()? - cpu, times.len());
+    let took = begun.elapsed();
+    let cpu = cpu_time()? - cpu;
+    let commands = times.len();
     for replica in &replicas {
         let applied = replica.read(|sum| sum.bytes).await? as usize / COMMAND_BYTES;
         assert_eq!(applied, warm_up + commands);
@@ -114,11 +118,14 @@ async fn load(
     clients: usize,
     length: Duration,
 ) -> Outcome<Vec<Duration>> {
-    let (end, mut tasks) = (Instant::now() + length, JoinSet::new());
+    let end = Instant::now() + length;
+    let mut tasks = JoinSet::new();
     for _ in 0..clients {
-        let (replicas, mut leader) = (replicas.to_vec(), replicas[0].clone());
+        let mut leader = replicas[0].clone();
+        let replicas = replicas.to_vec();
         tasks.spawn(async move {
-            let (mut times, mut begun) = (Vec::new(), Instant::now());
+            let mut times = Vec::new();
+            let mut begun = Instant::now();
             while begun < end {
                 if let Some(id) = leader.status().leader.filter(|id| *id != leader.id()) {
                     leader = replicas[id.0 as usize - 1].clone();

@@ -164,7 +164,8 @@ pub(crate) fn past(settings: &Settings, bookmark: &Bookmark, log: &DurableLog) -
             Change::Promote | Change::Remove => None,
         }
     };
-    let (members, entries) = (&bookmark.membership, log.entries());
+    let members = &bookmark.membership;
+    let entries = log.entries();
     let mut urls: BTreeMap<_, _> = members
         .members()
         .map(|member| (member.id, member.url))
@@ -264,14 +265,12 @@ pub(crate) async fn ask_on<S: Application>(
     shared: &Shared<S>,
     client: &Client,
 ) -> Result<(), StartError> {
-    let (boot, past) = (
-        Boot {
-            settings,
-            url,
-            client,
-        },
-        &shared.past,
-    );
+    let boot = Boot {
+        settings,
+        url,
+        client,
+    };
+    let past = &shared.past;
     let mut urls = match &settings.origin {
         Origin::Bootstrap(members) => boot.others(members),
         Origin::Join(urls) => urls.clone(),
@@ -300,7 +299,8 @@ pub(crate) async fn ask_on<S: Application>(
 
 /// Checks that this member, which has no log, has never run in this cluster before.
 fn check_new(settings: &Settings, report: &Report) -> Result<(), StartError> {
-    let (Settings { id, dir, .. }, members) = (settings, &report.membership);
+    let Settings { id, dir, .. } = settings;
+    let members = &report.membership;
     if members.is_removed(*id) {
         return Err(StartError::Removed);
     } else if report.started.contains(&id.0)
@@ -323,7 +323,8 @@ struct Boot<'a> {
 
 impl Boot<'_> {
     async fn found(&self, members: &[(MemberId, String)]) -> Result<BootPlan, StartError> {
-        let (id, cluster) = (self.settings.id, self.cluster_of(members));
+        let id = self.settings.id;
+        let cluster = self.cluster_of(members);
         if !members.contains(&(id, self.url.into())) {
             return Err(StartError::Settings(format!(
                 "`bootstrap` does not list member {} at {}; use `join` for a member that is added later, or `bind` to \
@@ -347,7 +348,8 @@ impl Boot<'_> {
     }
 
     async fn join(&self, urls: &[String]) -> Result<BootPlan, StartError> {
-        let (id, deadline) = (self.settings.id, Instant::now() + self.settings.timeout);
+        let id = self.settings.id;
+        let deadline = Instant::now() + self.settings.timeout;
         loop {
             let (reports, errors) = self.ask(urls).await;
             let is_silent = reports.is_empty();
@@ -429,7 +431,8 @@ impl Boot<'_> {
             .filter(|url| *url != self.url)
             .cloned()
             .collect();
-        let (mut reports, mut errors) = (Vec::new(), Vec::new());
+        let mut reports = Vec::new();
+        let mut errors = Vec::new();
         for answer in port::ask(self.client, &others, self.settings.report_timeout()).await {
             match answer {
                 Ok(report) => reports.push(report),

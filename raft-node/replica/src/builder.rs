@@ -196,7 +196,9 @@ impl<S: Application> Builder<S> {
         key: impl Into<Vec<u8>>,
         ca: impl Into<Vec<u8>>,
     ) -> Self {
-        let (cert, key, ca) = (cert.into(), key.into(), ca.into());
+        let cert = cert.into();
+        let key = key.into();
+        let ca = ca.into();
         self.network.tls = Some(Box::new(move |recorder| {
             Tls::from_pem(&cert, &key, &ca, recorder)
         }));
@@ -235,10 +237,8 @@ impl<S: Application> Builder<S> {
     /// Commands since the last snapshot are kept in memory and replayed after a restart. Raise these limits if your
     /// snapshots are large.
     pub fn snapshot_after(mut self, commands: u64, bytes: u64) -> Self {
-        (
-            self.settings.snapshot_commands,
-            self.settings.snapshot_bytes,
-        ) = (commands, bytes);
+        self.settings.snapshot_commands = commands;
+        self.settings.snapshot_bytes = bytes;
         self
     }
 
@@ -342,10 +342,8 @@ impl<S: Application> Builder<S> {
                 return Err(error);
             }
         };
-        let (ended, has_lost_data) = (
-            running.shared.end_reason(),
-            running.has_lost_data.load(Relaxed),
-        );
+        let ended = running.shared.end_reason();
+        let has_lost_data = running.has_lost_data.load(Relaxed);
         let replica = Replica::new(running, runtime);
         let Some(ended) = ended else {
             return Ok(replica);

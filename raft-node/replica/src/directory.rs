@@ -27,7 +27,9 @@ pub(crate) fn open(
     options: &DurableLogOptions,
     has_state: bool,
 ) -> Result<Option<DurableLog>, StartError> {
-    let (disk, dir, id) = (&settings.disk, settings.dir.display(), settings.id.0);
+    let disk = &settings.disk;
+    let dir = settings.dir.display();
+    let id = settings.id.0;
     let unreadable = || StartError::io(format!("read {dir}"));
     check_note(settings, MarkerKind::Lost)?;
     check_note(settings, MarkerKind::Replaced)?;
@@ -142,7 +144,8 @@ pub(crate) fn load<S: Application>(
     let Some(snapshot) = log.snapshot().filter(is_newer) else {
         return Ok((state, bookmark, saved));
     };
-    let (index, path) = (snapshot.index(), snapshots.path(snapshot.index()));
+    let index = snapshot.index();
+    let path = snapshots.path(snapshot.index());
     let opened = snapshots.open(snapshot).map_err(|error| {
         let reason = match error.kind() {
             io::ErrorKind::NotFound if S::HAS_DISK => format!(

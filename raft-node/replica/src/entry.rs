@@ -97,15 +97,18 @@ pub(crate) fn mark(request: u64, member: MemberId, mark: Mark) -> Bytes {
 
 /// Parses an entry into its request ID and payload.
 pub(crate) fn parse(mut data: &[u8]) -> io::Result<(u64, Request<'_>)> {
-    let (kind, id) = (data.try_get_u8()?, data.try_get_u64()?);
+    let kind = data.try_get_u8()?;
+    let id = data.try_get_u64()?;
     let request = match kind {
         COMMAND => Request::Command(None, data),
         COMMAND_WITH_TOKEN => {
-            let (key, born) = (data.try_get_u128()?, data.try_get_u64()?);
+            let key = data.try_get_u128()?;
+            let born = data.try_get_u64()?;
             Request::Command(Some(Token { key, born }), data)
         }
         STARTED => {
-            let (member, history) = (MemberId(data.try_get_u64()?), data.try_get_u64()?);
+            let member = MemberId(data.try_get_u64()?);
+            let history = data.try_get_u64()?;
             let mark = [Mark::Compare, Mark::Backup]
                 .into_iter()
                 .find(|mark| data == [*mark as u8]);

@@ -73,7 +73,8 @@ fn unknown<C: Codec>(bytes: &[u8], read: &C, dropped: &[String]) -> io::Result<O
         return Ok(None);
     }
     let parse = |mut bytes: &[u8]| rmpv::decode::read_value(&mut bytes).map_err(io::Error::from);
-    let (sent, again) = (parse(bytes)?, parse(&again)?);
+    let sent = parse(bytes)?;
+    let again = parse(&again)?;
     let mut search = Search {
         sent: &sent,
         decodes: |bytes| decode_all::<C>(bytes).is_ok(),
@@ -117,7 +118,8 @@ impl Search<'_> {
             Vec::from_iter(pairs.iter().map(|(key, _)| key.as_str())),
         ));
         pairs.iter().enumerate().find_map(|(at, (key, value))| {
-            let (name, kept) = (key.as_str(), kept.get(&encoded(key)).copied());
+            let name = key.as_str();
+            let kept = kept.get(&encoded(key)).copied();
             if value.is_nil() || self.dropped.iter().any(|dropped| Some(&**dropped) == name) {
                 return None;
             }

@@ -89,7 +89,8 @@ impl<S: Application> Machine<S> {
 
     fn request(&mut self, data: &[u8]) -> io::Result<(u64, Answer<S>)> {
         let (id, request) = entry::parse(data).map_err(unreadable)?;
-        let (index, shared) = (self.bookmark.index, &self.shared);
+        let index = self.bookmark.index;
+        let shared = &self.shared;
         let answer = match request {
             Request::Command(token, bytes) => self.bookmark.tokens.once(token, index, || {
                 shared.has_applied_command.store(true, Relaxed);
@@ -138,7 +139,8 @@ impl<S: Application> Machine<S> {
     /// Hashes the state. The hash is skipped if needed to keep hashing below a tenth of the elapsed time, even during
     /// log replay.
     fn hash_state(&mut self) -> io::Result<()> {
-        let (index, begun) = (self.bookmark.index, Instant::now());
+        let index = self.bookmark.index;
+        let begun = Instant::now();
         if self.is_ahead() || begun < self.next_hash {
             return Ok(());
         }
@@ -148,7 +150,8 @@ impl<S: Application> Machine<S> {
             .ok_or(io::ErrorKind::NotFound)?
             .hash_to_compare()?;
         let pause = begun.elapsed() * 10;
-        (self.next_hash, *self.shared.hash_pause.lock()) = (begun + pause, pause);
+        self.next_hash = begun + pause;
+        *self.shared.hash_pause.lock() = pause;
         self.shared.offers_hash.store(hash.is_some(), Relaxed);
         let mut hashes = self.shared.hashes.lock();
         hashes.extend(hash.map(|hash| Hash { index, hash }));
@@ -226,7 +229,8 @@ impl<S: Application> StateMachine for Machine<S> {
 
     fn apply(&mut self, entry: Entry) -> Option<(u64, Answer<S>)> {
         let index = entry.index;
-        (self.bookmark.index, self.bookmark.term) = (index, entry.term);
+        self.bookmark.index = index;
+        self.bookmark.term = entry.term;
         if entry.data.is_empty() {
             return None;
         }
@@ -246,7 +250,8 @@ impl<S: Application> StateMachine for Machine<S> {
                 entry.index
             ));
         };
-        let (id, membership) = (MemberId(raw.node_id), &self.bookmark.membership);
+        let id = MemberId(raw.node_id);
+        let membership = &self.bookmark.membership;
         let next = match version {
             // Another change was applied first, so the proposer has to revalidate this one.
             Some(version) if version != membership.version => Err(ErrorKind::Busy),
@@ -263,7 +268,8 @@ impl<S: Application> StateMachine for Machine<S> {
     }
 
     fn set_conf_state(&mut self, index: u64, term: u64, _: ConfState) {
-        (self.bookmark.index, self.bookmark.term) = (index, term);
+        self.bookmark.index = index;
+        self.bookmark.term = term;
         let Some((id, change, next)) = self.changing.take() else {
             return;
         };
@@ -306,7 +312,8 @@ impl<S: Application> StateMachine for Machine<S> {
     }
 
     fn install(&mut self, snapshot: &Snapshot) -> Result<(), SnapshotError> {
-        let (id, index) = (self.shared.id, snapshot.index());
+        let id = self.shared.id;
+        let index = snapshot.index();
         tracing::info!(local_member_id = %id, index, "applying snapshot");
         self.replace_state(snapshot)?;
         self.show_members();

@@ -100,7 +100,8 @@ pub(crate) async fn ask(
 /// Returns this member's report, or `None` if its node is not running.
 pub(crate) fn report<S: Application>(shared: &Shared<S>) -> Option<Report> {
     let node = shared.node()?;
-    let (trouble, status) = (node.health().borrow().trouble(), node.status());
+    let trouble = node.health().borrow().trouble();
+    let status = node.status();
     let membership = shared.membership();
     Some(Report {
         cluster: shared.cluster.0,

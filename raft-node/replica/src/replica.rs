@@ -177,7 +177,8 @@ impl<S: Application> Replica<S> {
     pub fn status(&self) -> Status {
         let mut status = self.running.node.status();
         if self.running.shared.end_reason().is_some() {
-            (status.leader, status.role) = (None, Role::Follower);
+            status.leader = None;
+            status.role = Role::Follower;
         }
         status
     }
@@ -354,7 +355,8 @@ impl<S: Application> Replica<S> {
     }
 
     async fn read_by<T>(&self, deadline: Instant, read: impl FnOnce(&S) -> T) -> Result<T, Error> {
-        let (shared, mut waiting) = (&self.running.shared, None);
+        let shared = &self.running.shared;
+        let mut waiting = None;
         loop {
             self.check_running()?;
             // If other readers are already waiting, the current update is slow, so do not block the thread on it.

@@ -104,7 +104,8 @@ pub(crate) fn write_backup(
     head: &Head,
     state: impl FnOnce(&mut dyn Write) -> io::Result<()>,
 ) -> io::Result<u64> {
-    let (disk, path): (Arc<dyn Disk>, _) = (Arc::new(RealDisk), path::absolute(path)?);
+    let disk: Arc<dyn Disk> = Arc::new(RealDisk);
+    let path = path::absolute(path)?;
     let dir = path.parent().ok_or(io::ErrorKind::IsADirectory)?;
     write(&disk, dir, head, state)?.keep_as(&path)?;
     Ok(head.index)
@@ -142,7 +143,9 @@ fn read(file: Arc<SnapshotFile>) -> io::Result<Opened> {
     io::copy(&mut buffered(), &mut io::sink())?;
 
     let mut state = buffered().take(file.bytes - CHECKSUM_BYTES);
-    let (mut mark, mut length, mut head) = ([0; 8], [0; 8], Vec::new());
+    let mut mark = [0; 8];
+    let mut length = [0; 8];
+    let mut head = Vec::new();
     state.read_exact(&mut mark)?;
     if mark != *MARK {
         return Err(invalid(

@@ -42,10 +42,8 @@ pub(crate) async fn start<S: Application>(
     let (listener, opened) = blocking(move || {
         let metrics = Metrics::new(settings.recorder.clone());
         let (connector, listener) = network.open(&url, settings.bind, &metrics.recorder)?;
-        let (options, stored) = (
-            settings.log(&metrics.recorder),
-            directory::bookmark(&state)?,
-        );
+        let options = settings.log(&metrics.recorder);
+        let stored = directory::bookmark(&state)?;
         let needs_log = stored.is_some() && settings.first_state == FirstState::Given;
         let log = directory::open(&settings, &options, needs_log)?;
         Ok((
@@ -83,11 +81,14 @@ pub(crate) async fn start<S: Application>(
     if let Some(survivor) = &opened.survivor {
         survivor.check(&client).await?;
     }
-    let (url, known) = (opened.url.to_string(), place.known());
+    let url = opened.url.to_string();
+    let known = place.known();
     let running = Arc::new(blocking(move || opened.run(place)).await?);
-    let (member, own_url) = (running.clone(), url.clone());
+    let member = running.clone();
+    let own_url = url.clone();
     let refused = async move {
-        let (settings, shared) = (&member.settings, &member.shared);
+        let settings = &member.settings;
+        let shared = &member.shared;
         if !shared.takes_part.load(Relaxed)
             && let Err(refusal) = boot::ask_on(settings, &own_url, shared, &client).await
         {
@@ -174,7 +175,8 @@ impl<S: Application> Opened<S> {
             ..
         } = self;
         let known = place.known();
-        let (id, cluster) = (settings.id, place.cluster);
+        let id = settings.id;
+        let cluster = place.cluster;
         let owner = Metadata {
             node_id: id,
             cluster_id: cluster,

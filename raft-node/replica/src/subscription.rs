@@ -133,7 +133,8 @@ impl Subscribers {
             return;
         };
         // Copy the command, because a slice would keep its entire message buffer alive.
-        let (bytes, command) = (command.len() + OVERHEAD, Bytes::copy_from_slice(command));
+        let bytes = command.len() + OVERHEAD;
+        let command = Bytes::copy_from_slice(command);
         all.retain(|Subscriber { items, backlog }| {
             if backlog.bytes.load(Relaxed) + bytes > BYTES_MAX {
                 let _ = items.send(Err(Gap::FellBehind));
@@ -141,7 +142,8 @@ impl Subscribers {
             }
             backlog.bytes.fetch_add(bytes, Relaxed);
             backlog.of_all.increment(bytes as f64);
-            let (command, backlog) = (command.clone(), backlog.clone());
+            let command = command.clone();
+            let backlog = backlog.clone();
             items
                 .send(Ok(Waiting {
                     index,

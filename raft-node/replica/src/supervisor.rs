@@ -142,7 +142,8 @@ impl<S: Application> Running<S> {
         };
         self.shared.watches.close();
         self.has_lost_data.store(note == MarkerKind::Lost, Relaxed);
-        let (settings, reason) = (self.settings.clone(), lost.clone());
+        let settings = self.settings.clone();
+        let reason = lost.clone();
         let noted =
             tokio::task::spawn_blocking(move || directory::keep_down(&settings, note, &reason));
         // Stop the node without waiting for the marker file to be written, because no further command may be
@@ -185,7 +186,8 @@ impl<S: Application> Running<S> {
     /// If the `addresses` setting gives this member a new URL, records that URL in the membership. This waits until the
     /// cluster is available and no other member has that URL.
     async fn record_address(&self) {
-        let (id, pause) = (self.shared.id, self.settings.election_timeout);
+        let id = self.shared.id;
+        let pause = self.settings.election_timeout;
         let Some(change) = self.shared.addresses.get(&id).cloned().map(Change::Move) else {
             return;
         };
@@ -205,7 +207,8 @@ impl<S: Application> Running<S> {
 
     /// Forwards the node's leadership and health to the application.
     async fn follow_node(&self) {
-        let (mut leadership, mut health) = (self.node.leadership(), self.node.health());
+        let mut leadership = self.node.leadership();
+        let mut health = self.node.health();
         let mut standing = self.shared.standing.subscribe();
         loop {
             let shown = match (*health.borrow_and_update(), *standing.borrow_and_update()) {
@@ -236,7 +239,8 @@ impl<S: Application> Running<S> {
                 true => self.snapshots.path(index),
                 false => self.snapshots.dir.clone(),
             };
-            let (disk, needed) = (self.snapshots.disk.clone(), path.clone());
+            let disk = self.snapshots.disk.clone();
+            let needed = path.clone();
             let exists = tokio::task::spawn_blocking(move || disk.exists(&needed)).await;
             // The file may simply have been superseded. The node removes a snapshot only after its status shows a newer
             // one, so check that the index is still current.
@@ -252,7 +256,8 @@ impl<S: Application> Running<S> {
 
     /// Announces to the cluster that this member has a log, retrying until the membership records it.
     async fn announce(&self) {
-        let (id, pause) = (self.shared.id, self.settings.election_timeout);
+        let id = self.shared.id;
+        let pause = self.settings.election_timeout;
         while !self
             .shared
             .membership()
@@ -283,7 +288,8 @@ impl<S: Application> Running<S> {
     /// Waits until the member has replayed its log and may serve requests, or has shut down.
     pub(crate) async fn settle(&self) {
         let settled = async {
-            let (committed, mut applied) = (self.node.status().committed, None);
+            let committed = self.node.status().committed;
+            let mut applied = None;
             // A membership change may have to wait for other members, so keep waiting only while there is progress.
             while applied < Some(self.node.status().applied) {
                 applied = Some(self.node.status().applied);

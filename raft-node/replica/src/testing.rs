@@ -194,10 +194,8 @@ impl<S: Application> Cluster<S> {
 
     /// Adds a learner with the next free ID and starts it.
     pub async fn add_learner(&mut self) -> Replica<S> {
-        let (id, deadline) = (
-            MemberId(self.machines.len() as u64 + 1),
-            Instant::now() + TIMEOUT,
-        );
+        let id = MemberId(self.machines.len() as u64 + 1);
+        let deadline = Instant::now() + TIMEOUT;
         while let Err(error) = self.leader().await.add_learner(id, network::url(id)).await {
             let is_refused = matches!(
                 error,

@@ -92,7 +92,8 @@ pub(crate) struct UsedToken {
 
 impl UsedToken {
     pub(crate) fn new(token: Token, index: u64, output: Option<Bytes>) -> UsedToken {
-        let (high, low) = ((token.key >> 64) as u64, token.key as u64);
+        let high = (token.key >> 64) as u64;
+        let low = token.key as u64;
         // An oversized output must not evict all the others.
         let output = output.filter(|output| output.len() <= OUTPUT_BYTES_MAX / 8);
         UsedToken {
@@ -166,7 +167,8 @@ impl Tokens {
                 output.map(Some).ok_or(ErrorKind::OutputLost)
             }
             TokenStatus::Never => {
-                let (output, mut kept) = (run()?, Vec::new());
+                let output = run()?;
+                let mut kept = Vec::new();
                 let is_encoded = output
                     .as_ref()
                     .is_some_and(|output| output.encode(&mut kept).is_ok());
@@ -199,7 +201,8 @@ impl Tokens {
         {
             self.numbers.remove(&oldest.key());
             self.output_bytes -= bytes(oldest.output.as_ref());
-            (self.first, self.horizon) = (self.first + 1, oldest.index);
+            self.first = self.first + 1;
+            self.horizon = oldest.index;
             self.first_output = self.first_output.max(self.first);
         }
         while self.output_bytes > OUTPUT_BYTES_MAX {

@@ -39,7 +39,8 @@ impl<R: Send + 'static> NodeAdapter<'_, R> {
         let node = self.node().ok_or(ProcessError::Stopped)?;
         if message.kind() == Some(MessageType::Snapshot) {
             let snapshot = message.snapshot.clone().unwrap_or_default();
-            let (files, applied) = (files.clone(), node.status().applied);
+            let files = files.clone();
+            let applied = node.status().applied;
             // An old snapshot needs no check, because raft ignores it and replies with this member's log position.
             if snapshot.index() > applied {
                 let checked = tokio::task::spawn_blocking(move || check(files, &snapshot, applied));

@@ -147,7 +147,8 @@ impl CatchUp {
         };
         let fetched = self.reads.fetch(cx, now, to, start, bytes_max);
         if let Fetched::Entries(chunk) = &fetched {
-            let (index, advanced_at) = (chunk.after.0, Some(now));
+            let index = chunk.after.0;
+            let advanced_at = Some(now);
             if self.wal_bytes_max(cx, to, index).is_none() {
                 // The logs diverge earlier than it first seemed.
                 return Fetched::Snapshot;

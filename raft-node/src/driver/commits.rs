@@ -44,7 +44,8 @@ impl CommitNotifier {
     /// Announces the commit index if it is due or a follower is waiting for it.
     pub(super) fn flush(&mut self, cx: &Context, now: Duration) {
         if !cx.is_leader() {
-            (self.awaited_by_follower, self.due) = (0, None);
+            self.awaited_by_follower = 0;
+            self.due = None;
             return;
         }
         if cx.log().committed <= self.announced {
@@ -63,7 +64,8 @@ impl CommitNotifier {
 /// Whether more entries would be committed if all entries of this leader were durable.
 pub(super) fn depends_on_own_write(cx: &Context) -> bool {
     let raft = &cx.raw.raft;
-    let (prs, log) = (raft.prs(), &raft.raft_log);
+    let prs = raft.prs();
+    let log = &raft.raft_log;
     let voters = prs.conf().to_conf_state();
     if !voters.get_voters_outgoing().is_empty() {
         return true;

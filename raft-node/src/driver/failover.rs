@@ -167,7 +167,8 @@ impl Failover {
             if (other, Reverse(request.from)) < (own, Reverse(raft.id)) {
                 return false;
             }
-            let (term, elapsed) = (raft.term, raft.election_elapsed);
+            let term = raft.term;
+            let elapsed = raft.election_elapsed;
             raft.become_follower(term, INVALID_ID);
             raft.election_elapsed = elapsed;
         }

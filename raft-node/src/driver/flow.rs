@@ -119,7 +119,8 @@ impl Flows {
     /// Updates the sender's flow. Call this before the leader steps a message.
     pub(super) fn observe(&mut self, cx: &mut Context, kind: MessageType, message: &Message) {
         let raft = &mut cx.raw.raft;
-        let (term, last_index) = (raft.term, raft.raft_log.last_index());
+        let term = raft.term;
+        let last_index = raft.raft_log.last_index();
         let progress = raft.mut_prs().get_mut(message.from);
         let Some(progress) = progress.filter(|_| message.term == term) else {
             return;
@@ -155,7 +156,8 @@ impl Flows {
     }
 
     pub(super) fn tick(&mut self, cx: &Context) {
-        let (is_leader, members) = (cx.is_leader(), cx.raw.raft.prs());
+        let is_leader = cx.is_leader();
+        let members = cx.raw.raft.prs();
         self.by_id.retain(|id, flow| {
             flow.is_served = false;
             flow.silent_ticks = flow.silent_ticks.saturating_add(1);
@@ -176,14 +178,17 @@ impl Flows {
             return;
         }
         let raft = &cx.raw.raft;
-        let (own, term) = (raft.id, raft.term);
+        let own = raft.id;
+        let term = raft.term;
         let mut appends = Vec::new();
         let mut followers = mem::take(&mut self.followers);
         followers.extend(raft.prs().iter().map(|(id, _)| *id));
         for to in followers.drain(..).filter(|id| *id != own) {
             let flow = self.of(term, to);
             while let Some(mut append) = flow.next_append(cx, now, to, announced, catch_up) {
-                (append.from, append.to, append.term) = (own, to, term);
+                append.from = own;
+                append.to = to;
+                append.term = term;
                 appends.push(append);
             }
         }
@@ -217,9 +222,11 @@ impl Flow {
         announced: u64,
         catch_up: &mut CatchUp,
     ) -> Option<eraftpb::Message> {
-        let (progress, log) = (cx.raw.raft.prs().get(to)?, cx.log());
+        let progress = cx.raw.raft.prs().get(to)?;
+        let log = cx.log();
         self.update(now, progress);
-        let (next, is_probe) = (progress.next_idx, progress.state == ProgressState::Probe);
+        let next = progress.next_idx;
+        let is_probe = progress.state == ProgressState::Probe;
         let (is_due, has_room) = match progress.state {
             ProgressState::Replicate => {
                 let has_room = self.has_room(&cx.config);
@@ -265,10 +272,8 @@ impl Flow {
         if !progress.recent_active || self.is_quiet(&cx.config) {
             return None;
         }
-        let (index, is_probe) = (
-            progress.next_idx - 1,
-            progress.state == ProgressState::Probe,
-        );
+        let index = progress.next_idx - 1;
+        let is_probe = progress.state == ProgressState::Probe;
         let start = match self.hint {
             // Skip a divergent tail in one step, as raft does in memory.
             Some((hinted, term_max))
@@ -293,7 +298,8 @@ impl Flow {
             }
             Fetched::Pending => None,
             Fetched::Snapshot => {
-                (self.hint, self.probed) = (None, None);
+                self.hint = None;
+                self.probed = None;
                 if !is_probe {
                     cx.raw.raft.mut_prs().get_mut(to)?.become_probe();
                 }
@@ -357,18 +363,24 @@ impl Flow {
 
     /// Records an outgoing probe.
     fn add_probe(&mut self, probe: &eraftpb::Message) {
-        (self.probed, self.position) = (Some(probe.index), Some((probe.index, probe.log_term)));
-        (self.acknowledged, self.commit, self.is_served) = (0, probe.commit, true);
+        self.probed = Some(probe.index);
+        self.position = Some((probe.index, probe.log_term));
+        self.acknowledged = 0;
+        self.commit = probe.commit;
+        self.is_served = true;
     }
 
     /// Records an outgoing append.
     fn add(&mut self, now: Duration, append: &eraftpb::Message, progress: &mut Progress) {
-        (self.commit, self.probed) = (append.commit, None);
-        (self.is_served, self.is_due) = (true, false);
+        self.commit = append.commit;
+        self.probed = None;
+        self.is_served = true;
+        self.is_due = false;
         self.position = Some((append.index, append.log_term));
         if let Some(last) = append.entries.last() {
             self.position = Some((last.index, last.term));
-            let (last_index, bytes) = (last.index, append.entries.iter().map(entry_bytes).sum());
+            let last_index = last.index;
+            let bytes = append.entries.iter().map(entry_bytes).sum();
             progress.optimistic_update(last_index);
             self.bytes += bytes;
             self.appends.push_back(Sent {

@@ -237,7 +237,8 @@ impl Fuzz {
         if let Ok(mut converted) = raft::eraftpb::Message::try_from(message.clone())
             && message.reject_hint.is_multiple_of(2)
         {
-            (converted.commit_term, converted.reject_hint) = (message.log_term, 0);
+            converted.commit_term = message.log_term;
+            converted.reject_hint = 0;
             // Only votes have a commit term.
             message.reject_hint = message
                 .reject_hint
@@ -349,7 +350,9 @@ impl Fuzz {
 
 #[test]
 fn no_admitted_message_ends_the_driver() {
-    let (mut messages, mut admitted, mut roles) = (0, 0, [0; 4]);
+    let mut messages = 0;
+    let mut admitted = 0;
+    let mut roles = [0; 4];
     for seed in 0..1000 * crate::sim::seeds_factor() {
         let run = std::panic::catch_unwind(|| {
             let mut fuzz = Fuzz::new(seed);

@@ -95,7 +95,8 @@ impl LeaderCommit {
         let may_be_probe = mem::take(&mut self.follows_heartbeat);
         let is_known = append.entries.is_empty() && append.log_term == append.term;
         let raft = &cx.raw.raft;
-        let (before, messages) = (raft.raft_log.committed, raft.msgs.len());
+        let before = raft.raft_log.committed;
+        let messages = raft.msgs.len();
         cx.raw.step(append)?;
         let raft = &mut cx.raw.raft;
         let log = &raft.raft_log;

@@ -120,8 +120,10 @@ mod tests {
             term,
             is_self,
         };
-        let (none, own) = (state(None, 2, false), state(Some(0xa1), 2, true));
-        let (other, next) = (state(Some(0xb2), 2, false), state(Some(0xb2), 3, false));
+        let none = state(None, 2, false);
+        let own = state(Some(0xa1), 2, true);
+        let other = state(Some(0xb2), 2, false);
+        let next = state(Some(0xb2), 3, false);
         let cases = [
             (
                 (StateRole::Leader, none, own),

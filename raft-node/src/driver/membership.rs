@@ -86,7 +86,8 @@ impl Membership {
     pub(super) fn committed(&mut self, number: u64, entries: &[Entry]) -> bool {
         let is_change = |entry: &&Entry| entry.get_entry_type() == EntryType::EntryConfChange;
         for entry in entries.iter().filter(is_change) {
-            (self.index, self.committed_in) = (entry.index, number);
+            self.index = entry.index;
+            self.committed_in = number;
             if let Some(change) = parse_conf_change(&entry.data)
                 && change.kind() == Some(ConfChangeType::RemoveNode)
             {

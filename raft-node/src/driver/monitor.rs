@@ -132,14 +132,16 @@ impl Monitor {
         if has_advanced && waited <= slow {
             self.quick_commits_missing = self.quick_commits_missing.saturating_sub(1);
         }
-        (self.committed, self.committed_at) = (facts.committed, self.ticks);
+        self.committed = facts.committed;
+        self.committed_at = self.ticks;
         0
     }
 
     /// For how long committed entries have waited while none was applied.
     fn idle_ticks(&mut self, facts: HealthInputs) -> u64 {
         if facts.applied > self.applied || facts.applied >= facts.committed || !facts.has_others {
-            (self.applied, self.advanced_at) = (facts.applied, self.ticks);
+            self.applied = facts.applied;
+            self.advanced_at = self.ticks;
         }
         self.ticks - self.advanced_at
     }

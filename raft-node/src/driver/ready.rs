@@ -9,7 +9,8 @@ impl Driver {
     /// Handles one Ready: send, persist, apply, advance. Does not step raft.
     pub(super) fn ready(&mut self, now: Duration) {
         self.observe_leadership();
-        let (cx, snapshots) = (&mut self.cx, &mut self.snapshot_sender);
+        let cx = &mut self.cx;
+        let snapshots = &mut self.snapshot_sender;
         self.failover.mark_requests(cx);
         let mut ready = cx.raw.ready();
         // Read this first, because a Ready that has no pending write counts as durable.

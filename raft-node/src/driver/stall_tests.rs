@@ -418,10 +418,8 @@ fn a_follower_that_gets_only_heartbeats_finds_out_that_it_is_stuck() {
 #[test]
 fn a_damaged_leader_hands_over() {
     let mut harness = Harness::new(3).lead();
-    let (term, last) = (
-        harness.driver.status().term,
-        harness.driver.status().last_index,
-    );
+    let term = harness.driver.status().term;
+    let last = harness.driver.status().last_index;
     harness.acknowledge(2, last);
     harness.receive(from(2, MessageType::HeartbeatResponse, term));
     harness.trouble = Some(Trouble::Damaged);

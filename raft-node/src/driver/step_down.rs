@@ -65,7 +65,8 @@ impl StepDown {
         if self.term.0 != cx.term() {
             self.term = (cx.term(), now);
         }
-        let (age, timeout) = (now - self.term.1, cx.config.request_timeout);
+        let age = now - self.term.1;
+        let timeout = cx.config.request_timeout;
         if cx.is_following() && mem::take(&mut self.has_forced_election) {
             self.doublings = DOUBLINGS_MAX.min(self.doublings + 1);
         }
@@ -73,7 +74,8 @@ impl StepDown {
         if mem::replace(&mut self.committed, committed) < committed
             && age >= timeout.saturating_mul(WORKING_TIMEOUTS)
         {
-            (self.has_forced_election, self.doublings) = (false, 0);
+            self.has_forced_election = false;
+            self.doublings = 0;
         }
         if health != Health::Unwell(Trouble::NoCommits) || age < timeout {
             self.unblocked_at = now;
@@ -134,7 +136,8 @@ impl StepDown {
 
 /// Returns how long the next append can take on a slow link. A new leader would discard it, so it gets time to arrive.
 fn transmission_time(cx: &Context) -> Duration {
-    let (log, bytes_max) = (cx.log(), cx.config.append_bytes_max);
+    let log = cx.log();
+    let bytes_max = cx.config.append_bytes_max;
     let next = log.entries(
         log.committed + 1,
         bytes_max,

@@ -41,10 +41,8 @@ fn a_follower_promises_only_what_is_durable() {
     });
     harness.propose(7);
     let kinds: Vec<_> = harness.sent.drain(..).map(|m| m.msg_type).collect();
-    let (beat, prop) = (
-        MessageType::HeartbeatResponse as i32,
-        MessageType::Propose as i32,
-    );
+    let beat = MessageType::HeartbeatResponse as i32;
+    let prop = MessageType::Propose as i32;
     assert_eq!(kinds, [beat, prop], "these leave at once");
     harness.persist();
     let acks = harness.sent(MessageType::AppendResponse);
@@ -161,7 +159,8 @@ fn a_commit_index_waits_for_the_next_write_or_tick() {
 #[test]
 fn a_leader_with_a_stalled_disk_sends_heartbeats_and_transfers_leadership() {
     let mut harness = Harness::new(3).lead();
-    let (began, mut successors) = (harness.now, Vec::new());
+    let began = harness.now;
+    let mut successors = Vec::new();
     while successors.is_empty() {
         harness.propose(1);
         harness.sent.clear();

@@ -78,7 +78,8 @@ enum State {
 impl Transfer {
     /// Starts a transfer to the voter `to`, which replaces any other. This member must be the leader.
     pub(super) fn begin(&mut self, cx: &mut Context, to: u64) {
-        let (from, term) = (cx.id().0, cx.term());
+        let from = cx.id().0;
+        let term = cx.term();
         if self.target(cx) == Some(to) {
             return;
         }
@@ -259,7 +260,9 @@ fn announce(cx: &mut Context, followers: &[u64]) {
     for &follower in followers {
         let mut heartbeat = eraftpb::Message::default();
         heartbeat.set_msg_type(eraftpb::MessageType::MsgHeartbeat);
-        (heartbeat.from, heartbeat.to, heartbeat.term) = (cx.id().0, follower, cx.term());
+        heartbeat.from = cx.id().0;
+        heartbeat.to = follower;
+        heartbeat.term = cx.term();
         heartbeat.context = Bytes::from_static(ANNOUNCEMENT);
         cx.raw.raft.msgs.push(heartbeat);
     }

@@ -81,7 +81,8 @@ impl WalReads {
         match read.result.take().filter(|_| is_current) {
             None => {
                 slot.position = *query.start.after.end();
-                (read.query, slot.started_at) = (query, now);
+                read.query = query;
+                slot.started_at = now;
                 cx.effects
                     .files
                     .extend(slot.finished.take().map(FileTask::ReadWal));

@@ -78,7 +78,8 @@ impl DurableLog {
         let index = self.last_index();
         let last = (index, self.term(index).unwrap_or_default());
 
-        let (own, contents) = (self.metadata.node_id, &mut self.contents);
+        let own = self.metadata.node_id;
+        let contents = &mut self.contents;
         let term = contents.hard_state.term.max(last.1);
         let entries = sole_member_entries(&state, own, context, (last.0, term));
         let hard_state = HardState {

@@ -72,7 +72,8 @@ fn an_interrupted_bootstrap_can_be_repeated() {
     };
     // Together longer than a sector, so that any part of them may survive.
     let members = [1, 2, 3].map(|id| (MemberId(id), Bytes::from(vec![b'x'; 300])));
-    let (mut torn, mut whole) = (0, 0);
+    let mut torn = 0;
+    let mut whole = 0;
     for seed in 0..400 {
         let disk = FaultDisk::new(seed);
         disk.create_dir(Path::new("member/snap")).expect("create");

@@ -41,7 +41,8 @@ pub(crate) struct Hub {
 
 impl Hub {
     fn target(&self, message: &Message) -> Option<(Node<u64>, MachineDisk)> {
-        let (a, b) = (message.from.min(message.to), message.from.max(message.to));
+        let a = message.from.min(message.to);
+        let b = message.from.max(message.to);
         if lock(&self.cuts).contains(&(a, b)) {
             return None;
         }

@@ -23,7 +23,8 @@ impl StateMachine for Counter {
     type Image = ();
 
     fn apply(&mut self, entry: Entry) -> Option<(u64, u64)> {
-        (self.at.index, self.at.term) = (entry.index, entry.term);
+        self.at.index = entry.index;
+        self.at.term = entry.term;
         let id = u64::from_be_bytes(*entry.data.first_chunk()?);
         self.count += 1;
         Some((id, self.count))

@@ -18,7 +18,8 @@ async fn the_last_voter_cannot_be_removed_through_any_member() {
         .change(ConfChangeType::AddLearnerNode as i32, 2, b"")
         .await;
     cluster.join(2);
-    let (leader, learner) = (cluster.node(1), cluster.node(2));
+    let leader = cluster.node(1);
+    let learner = cluster.node(2);
     until("a leader known to the learner", || {
         learner.status().leader.is_some()
     })

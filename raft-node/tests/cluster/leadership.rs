@@ -63,7 +63,8 @@ async fn an_isolated_leader_steps_down_and_its_proposals_are_superseded() {
     let other = leader % 3 + 1;
     cluster.put(other).await.expect("a result");
     cluster.hub.isolate(leader, true);
-    let (node, request) = (cluster.node(leader), cluster.request());
+    let node = cluster.node(leader);
+    let request = cluster.request();
     let lost = tokio::spawn(async move { put(&node, request).await });
     until("another leader", || {
         cluster

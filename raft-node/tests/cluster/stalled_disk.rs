@@ -19,7 +19,8 @@ async fn raft_and_its_runtime_go_on_while_the_disk_stalls() {
     for _ in 0..3 {
         let last = node.status().last_index;
         disk.stall(true);
-        let (writer, request) = (node.clone(), cluster.request());
+        let writer = node.clone();
+        let request = cluster.request();
         let stalled = tokio::spawn(async move { put(&writer, request).await });
         until("an entry", || node.status().last_index > last).await;
         let reader = node.clone();

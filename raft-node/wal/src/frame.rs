@@ -347,7 +347,8 @@ mod tests {
             index: 4,
             data: Bytes::from_static(b"hi"),
         };
-        let (mut out, mut crc) = (Vec::new(), 0);
+        let mut out = Vec::new();
+        let mut crc = 0;
         put_entry(&mut out, &mut crc, &entry);
         let data = [8, 0, 16, 2, 24, 4, 34, 2, b'h', b'i'];
         assert_eq!(crc, crc32c::crc32c(&data));
@@ -406,7 +407,8 @@ mod tests {
             before: u32,
         ) {
             let entry = Entry { entry_type, term, index, data: data.into() };
-            let (mut out, mut crc) = (Vec::new(), before);
+            let mut out = Vec::new();
+            let mut crc = before;
             put_entry(&mut out, &mut crc, &entry);
             prop_assert!(out.len() <= FRAME_OVERHEAD_BYTES + ENTRY_OVERHEAD_BYTES + entry.data.len());
             prop_assert_eq!(out.len() % 8, 0);

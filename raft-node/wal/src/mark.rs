@@ -82,8 +82,12 @@ mod tests {
     proptest! {
         #[test]
         fn a_mark_counts_only_at_its_offset_of_its_segment(crc: u32, shift in 0..32u32, words in 1..1u64 << 30) {
-            let (marks, crc, offset) = (Marks::random(), crc >> shift, 8 * words);
-            let (mut mark, mut untagged, mut state) = (Vec::new(), Vec::new(), Vec::new());
+            let marks = Marks::random();
+            let crc = crc >> shift;
+            let offset = 8 * words;
+            let mut mark = Vec::new();
+            let mut untagged = Vec::new();
+            let mut state = Vec::new();
             marks.put(&mut mark, crc, offset);
             prop_assert!(mark.len() == MARK_BYTES && marks.is_at(&mark, offset));
             prop_assert!(!marks.is_at(&mark, offset + 8) && !Marks::random().is_at(&mark, offset));

@@ -48,7 +48,9 @@ impl Wal {
         let mut segment = Segment { name, path, file };
         segment.lock()?;
         let raw = frame::encode_metadata(&metadata);
-        let (mut head, mut crc, marks) = (Vec::new(), 0, Marks::random());
+        let mut head = Vec::new();
+        let mut crc = 0;
+        let marks = Marks::random();
         marks.put(&mut head, 0, 0);
         frame::put_metadata(&mut head, &mut crc, &raw);
         frame::put_snapshot(&mut head, &mut crc, &WalSnapshot::default());

@@ -142,7 +142,8 @@ impl Reader {
             Err(_) => Err(Unavailable::Missing),
         };
         let open = |name| Segment::open(disk, dir, name, Access::Read).map_err(WalError::from);
-        let (latest, (anchor, anchor_term)) = (*query.start.after.end(), query.anchor);
+        let latest = *query.start.after.end();
+        let (anchor, anchor_term) = query.anchor;
         let first = segment_of(latest)?;
         self.scan
             .take_if(|scan| first < scan.first || !names.contains(&scan.next.segment));
@@ -157,7 +158,8 @@ impl Reader {
         }
         if scan.state.commit < anchor && scan.advance(&open(scan.next.segment)?, anchor)? {
             let next = names.iter().find(|name| **name > scan.next.segment);
-            (scan.next.segment, scan.next.offset) = (*next.ok_or(Unavailable::Missing)?, 0);
+            scan.next.segment = *next.ok_or(Unavailable::Missing)?;
+            scan.next.offset = 0;
         }
         if is_too_large(scan)? {
             return Err(Unavailable::TooLarge);
@@ -245,7 +247,8 @@ impl Scan {
         }
         let end = self.next.offset + SCAN_BYTES_MAX;
         loop {
-            (self.next.offset, self.next.crc) = (reader.offset(), reader.crc);
+            self.next.offset = reader.offset();
+            self.next.crc = reader.crc;
             if self.state.commit >= anchor || self.next.offset >= end {
                 return Ok(false);
             }

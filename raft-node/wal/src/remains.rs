@@ -27,7 +27,9 @@ pub(super) fn measure(segment: &Segment, marks: Marks, offset: u64) -> Result<u6
     // Chunks overlap, so that every mark lies entirely within one of them.
     let mut chunk = vec![0; ZERO_STEP_BYTES + MARK_BYTES];
     let zeros = chunk.clone();
-    let (mut at, mut end, mut from) = (offset, offset, offset);
+    let mut at = offset;
+    let mut end = offset;
+    let mut from = offset;
     loop {
         let read = read_full(&*segment.file, &mut chunk, at).during("read", &segment.path)?;
         let bytes = &chunk[..read];
@@ -68,7 +70,8 @@ pub(super) fn set_aside(
 ) -> Result<(), DiskError> {
     let mut name = segment.path.clone().into_os_string();
     name.push(format!(".{}.broken", remains.start));
-    let (aside, temporary) = (PathBuf::from(name), segment.path.with_extension("tmp"));
+    let aside = PathBuf::from(name);
+    let temporary = segment.path.with_extension("tmp");
     let copy = || {
         let file = disk.create(&temporary).during("create", &temporary)?;
         segment.each_block(remains.clone(), |block, at| {

@@ -122,7 +122,8 @@ fn scan_segment(
         None => (false, 0, None),
     };
     let mut reader = SegmentReader::new(segment, last, crc)?;
-    let (mut number, mut synced) = (0u64, 0);
+    let mut number = 0u64;
+    let mut synced = 0;
     loop {
         let record = match reader.next()? {
             Step::End { offset, torn } => {
@@ -155,7 +156,8 @@ fn scan_segment(
             }
             Step::Record(record) => record,
         };
-        let (crc, data) = (record.crc, record.data);
+        let crc = record.crc;
+        let data = record.data;
         let checked = match (number, record.kind) {
             (0, RecordType::Crc) if !chained => {
                 reader.crc = crc;
@@ -352,7 +354,8 @@ impl LogView {
 
     /// Checks that the log is usable from its start snapshot. Call this after the last record.
     pub(crate) fn check(&self) -> Result<(), WalError> {
-        let (index, term) = (self.start.index, self.start.term);
+        let index = self.start.index;
+        let term = self.start.term;
         match (self.mismatch, self.replaced_by()) {
             (Some(found), _) => Err(WalError::SnapshotMismatch { index, term, found }),
             _ if !self.found_start => Err(WalError::SnapshotNotFound { index, term }),

@@ -181,11 +181,14 @@ fn runs(bytes: &Bytes) -> (Vec<Run>, usize) {
     let end = last.map_or(0, |last| bytes.len().min((last + 1) * BLOCK_BYTES));
     let end = (bytes[..end].iter().rposition(|byte| *byte != 0)).map_or(0, |last| last + 1);
     let mut runs: Vec<Run> = Vec::new();
-    let (mut at, mut before) = (0, None);
-    let (mut marks, mut follows_mark) = (Marks::default(), false);
+    let mut at = 0;
+    let mut before = None;
+    let mut marks = Marks::default();
+    let mut follows_mark = false;
     while at < end {
         let Some((kind, crc, data, next)) = frame_at(bytes, at) else {
-            (at, before) = (at + LENGTH_BYTES, None);
+            at = at + LENGTH_BYTES;
+            before = None;
             continue;
         };
         if at == 0 && kind == RecordType::Crc {
@@ -200,7 +203,8 @@ fn runs(bytes: &Bytes) -> (Vec<Run>, usize) {
         if let Some(before) = before.filter(follows) {
             match runs.last_mut().filter(|run| run.place.end == at) {
                 Some(run) => {
-                    (run.place.end, run.crcs.1) = (next, crc);
+                    run.place.end = next;
+                    run.crcs.1 = crc;
                     run.records.push((kind, data));
                     run.lacks_mark &= !is_mark;
                 }
@@ -215,7 +219,9 @@ fn runs(bytes: &Bytes) -> (Vec<Run>, usize) {
                 }
             }
         }
-        (at, before, follows_mark) = (next, Some(crc), is_mark);
+        at = next;
+        before = Some(crc);
+        follows_mark = is_mark;
     }
     (runs, end)
 }

@@ -246,7 +246,8 @@ impl<'a> SegmentReader<'a> {
             return self.beyond_the_end(record, left);
         }
         // The frame is no larger than the file, so the casts cannot truncate.
-        let (record, padding) = (record as usize, padding as usize);
+        let record = record as usize;
+        let padding = padding as usize;
         let frame_len = LENGTH_BYTES + record + padding;
         if !self.fill(frame_len)? {
             return self.torn("the file became shorter while it was read");

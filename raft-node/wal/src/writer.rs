@@ -268,7 +268,8 @@ impl Wal {
             state.commit = snapshot.index;
             if state.term < snapshot.term {
                 // This member first learned of the term from the snapshot, so it has not voted in that term.
-                (state.term, state.vote) = (snapshot.term, 0);
+                state.term = snapshot.term;
+                state.vote = 0;
             }
         }
         self.write(|to, crc| {
@@ -289,9 +290,11 @@ impl Wal {
             return Ok(());
         }
         let tail = self.tail()?;
-        let (file, path) = (tail.file.clone(), tail.path.clone());
+        let file = tail.file.clone();
+        let path = tail.path.clone();
         let took = self.sync_file(&*file, &path)?;
-        (self.unsynced, self.is_mark_due) = (false, true);
+        self.unsynced = false;
+        self.is_mark_due = true;
         self.sync_sizes.synced();
         // Inline mode must be deterministic, so it does not adapt to timing.
         if mem::take(&mut self.has_new_zeros) && self.options.prepare == Prepare::Background {

@@ -97,7 +97,8 @@ impl BlockDecoder {
             self.end = offset;
             return Err(FrameError::Block(offset));
         }
-        (self.head, self.offset) = (None, offset + length as u64);
+        self.head = None;
+        self.offset = offset + length as u64;
         Ok(Some(Block {
             offset,
             length,
@@ -124,7 +125,8 @@ mod tests {
     }
 
     fn decode(body: &[u8], step: usize, end: u64) -> (Vec<Block>, Option<FrameError>) {
-        let (mut decoder, mut found) = (BlockDecoder::new(7, end), Vec::new());
+        let mut decoder = BlockDecoder::new(7, end);
+        let mut found = Vec::new();
         for piece in body.chunks(step) {
             decoder.feed(Bytes::copy_from_slice(piece));
             while let Ok(Some(block)) = decoder.next_block() {

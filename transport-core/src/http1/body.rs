@@ -257,7 +257,8 @@ mod tests {
     /// Reads a chunked body that arrives in pieces of `step` bytes. Returns its data and how it ended.
     fn read(bytes: &[u8], step: usize) -> (Vec<u8>, Result<bool, HttpError>) {
         let mut reader = BodyReader::new(BodyLength::Chunked);
-        let (mut buffer, mut data) = (BytesMut::new(), Vec::new());
+        let mut buffer = BytesMut::new();
+        let mut data = Vec::new();
         for piece in bytes.chunks(step) {
             buffer.extend_from_slice(piece);
             loop {

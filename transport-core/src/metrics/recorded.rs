@@ -25,7 +25,8 @@ impl SharedRecorder {
 
     /// Sets the help text of a metric.
     pub fn describe(&self, kind: Kind, name: &'static str, help: &'static str) {
-        let (name, help) = (KeyName::from_const_str(name), help.into());
+        let name = KeyName::from_const_str(name);
+        let help = help.into();
         self.with(|recorder| match kind {
             Kind::Counter => recorder.describe_counter(name, None, help),
             Kind::Gauge => recorder.describe_gauge(name, None, help),

@@ -158,7 +158,8 @@ fn our_bytes_are_those_of_3_7() {
 /// The types of the frames in a body, read by their layout alone.
 fn tags(body: &[u8]) -> Vec<u8> {
     let u64_at = |at: usize| u64::from_be_bytes(body[at..at + 8].try_into().unwrap()) as usize;
-    let (mut at, mut tags) = (0, Vec::new());
+    let mut at = 0;
+    let mut tags = Vec::new();
     while at < body.len() {
         tags.push(body[at]);
         match body[at] {

@@ -236,10 +236,8 @@ fn the_captured_frames_of_3_4_read_as_documented() {
          3a06080010021803 4002 4a0a12080a0228001000180050005800 \
          01 0000000000000000 0000000000000005",
     );
-    let (local, remote) = (
-        MemberId(0x5772_99c1_7ddd_c6e8),
-        MemberId(0xb66b_2921_ec55_2136),
-    );
+    let local = MemberId(0x5772_99c1_7ddd_c6e8);
+    let remote = MemberId(0xb66b_2921_ec55_2136);
     let mut decoder = MsgAppDecoder::new(local, remote);
     decoder.feed(body);
     assert!(decoder.next().unwrap().unwrap().is_link_heartbeat());

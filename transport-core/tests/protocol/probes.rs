@@ -82,7 +82,8 @@ fn probes() -> Vec<Probe> {
         removed |= find(&rest[..at], b" removed from cluster ").is_some();
         let block = &rest[at + 5..];
         let url = find(block, HOST).unwrap();
-        let (options, block) = (&block[..url], &block[url + HOST.len()..]);
+        let options = &block[..url];
+        let block = &block[url + HOST.len()..];
         let line = find(block, b"\n").unwrap();
         let end = find(block, b" [rc=").unwrap();
         let path = str::from_utf8(&block[..line]).unwrap().to_owned();

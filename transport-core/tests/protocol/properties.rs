@@ -45,7 +45,8 @@ fn almost_messages() -> impl Strategy<Value = Bytes> {
 }
 
 fn read_appends(body: &Bytes, sizes: &[usize]) -> Result<Vec<Message>, FrameError> {
-    let (mut decoder, mut messages) = (MsgAppDecoder::new(MemberId(2), MemberId(1)), Vec::new());
+    let mut decoder = MsgAppDecoder::new(MemberId(2), MemberId(1));
+    let mut messages = Vec::new();
     for piece in pieces(body, sizes) {
         decoder.feed(piece);
         while let Some(message) = decoder.next()? {
@@ -62,7 +63,8 @@ fn is(piece: &Bytes, payload: &Bytes) -> bool {
 
 /// The joined pieces of `output`, and the number of pieces that are one of `payloads`.
 fn joined(mut output: Output, payloads: &[&Bytes]) -> (Vec<u8>, usize) {
-    let (mut bytes, mut kept) = (Vec::new(), 0);
+    let mut bytes = Vec::new();
+    let mut kept = 0;
     let length = output.len();
     while let Some(piece) = output.pop() {
         kept += usize::from(payloads.iter().any(|payload| is(&piece, payload)));
@@ -79,13 +81,15 @@ proptest! {
         messages in vec(message(), 0..8),
         appends in appends(),
     ) {
-        let (mut buffer, mut output) = (BytesMut::new(), Output::new());
+        let mut buffer = BytesMut::new();
+        let mut output = Output::new();
         let mut encoder = MessageEncoder::new();
         for message in &messages {
             encoder.encode(message, &mut buffer).unwrap();
             encoder.encode(message, &mut output).unwrap();
         }
-        let (mut whole, mut pieces) = (MsgAppEncoder::new(), MsgAppEncoder::new());
+        let mut whole = MsgAppEncoder::new();
+        let mut pieces = MsgAppEncoder::new();
         for append in &appends {
             whole.encode(append, &mut buffer).unwrap();
             pieces.encode(append, &mut output).unwrap();

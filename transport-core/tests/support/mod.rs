@@ -192,7 +192,9 @@ pub(crate) fn message() -> impl Strategy<Value = Message> {
 pub(crate) fn appends() -> impl Strategy<Value = Vec<Message>> {
     let step = (vec(payload(), 0..5), 0u64..100, 0u32..10);
     vec(step, 1..20).prop_map(|steps| {
-        let (mut term, mut index, mut commit) = (0, 0, 0);
+        let mut term = 0;
+        let mut index = 0;
+        let mut commit = 0;
         let mut messages = Vec::new();
         for (payloads, more, event) in steps {
             let log_term = term;
@@ -235,7 +237,8 @@ pub(crate) fn appends() -> impl Strategy<Value = Vec<Message>> {
 
 /// Decodes the body of a message stream that arrives in [`pieces`].
 pub(crate) fn read_messages(body: &Bytes, sizes: &[usize]) -> Result<Vec<Message>, FrameError> {
-    let (mut decoder, mut messages) = (MessageDecoder::new(), Vec::new());
+    let mut decoder = MessageDecoder::new();
+    let mut messages = Vec::new();
     for piece in pieces(body, sizes) {
         decoder.feed(piece);
         while let Some(message) = decoder.next()? {

@@ -39,7 +39,8 @@ impl Load {
     /// Counts messages at the receiver.
     pub(crate) fn arrived(&self, messages: u64) {
         let before = self.done.fetch_add(messages, SeqCst);
-        let (sent, limit) = (self.sent.load(SeqCst), self.limit.load(SeqCst));
+        let sent = self.sent.load(SeqCst);
+        let limit = self.limit.load(SeqCst);
         if sent > before + limit && sent <= before + messages + limit {
             self.wake.notify_one();
         }
@@ -88,7 +89,9 @@ pub(crate) async fn run<C: Carrier>(
     load.limit.store(window / 2, SeqCst);
     load.over.store(false, SeqCst);
     load.is_round_trip.store(window == 1, SeqCst);
-    let (allocs, cpu, begun) = (allocations(), cpu_ns(), Instant::now());
+    let allocs = allocations();
+    let cpu = cpu_ns();
+    let begun = Instant::now();
     let running = async {
         if window == 1 {
             round_trips(&*carrier, length).await

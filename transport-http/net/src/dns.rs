@@ -115,7 +115,8 @@ impl Dns {
     /// Asks the servers in turn until one gives a definite response. The error is `NotFound` if the name does not exist
     /// or has no records of this type.
     async fn query(&self, name: &Name<Vec<u8>>, kind: Rtype) -> io::Result<Answer> {
-        let (settings, count) = (&self.settings, self.settings.servers.len());
+        let settings = &self.settings;
+        let count = self.settings.servers.len();
         let first = if settings.rotate {
             ROTATION.fetch_add(1, Ordering::Relaxed) % count
         } else {

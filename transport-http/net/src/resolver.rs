@@ -105,7 +105,8 @@ impl Resolver {
         if hosts.len() >= HOSTS_MAX {
             return Err(io::Error::other("too many hosts are being looked up"));
         }
-        let (ask, name) = (Arc::clone(&self.ask), host.to_owned());
+        let ask = Arc::clone(&self.ask);
+        let name = host.to_owned();
         let asking = tokio::task::spawn_blocking(move || ask(&name));
         let lookup = async move {
             let found = asking.await.unwrap_or_else(|error| Err(error.into()));

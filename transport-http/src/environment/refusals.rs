@@ -56,7 +56,8 @@ impl RefusalLog {
 
     /// Logs a request whose sender has an incompatible version or belongs to another cluster. Ignores other verdicts.
     pub(crate) fn incompatible(&self, verdict: &Verdict, headers: &HeaderMap) {
-        let (local, remote) = (&self.local, Headers::new(headers));
+        let local = &self.local;
+        let remote = Headers::new(headers);
         let (gate, error, message) = match verdict {
             Verdict::IncompatibleVersion => (
                 &self.gates.version,
@@ -89,7 +90,8 @@ impl RefusalLog {
 
     /// Logs a rejected stream request. The last segment of `path` is the sender's ID.
     pub(crate) fn stream(&self, verdict: &Verdict, path: &str, headers: &HeaderMap) {
-        let (id, cluster_id) = (self.local.id, self.local.cluster_id);
+        let id = self.local.id;
+        let cluster_id = self.local.cluster_id;
         let from = path.rsplit('/').next().unwrap_or_default();
         match verdict {
             Verdict::InvalidFrom => gated!(

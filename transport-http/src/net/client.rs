@@ -100,7 +100,8 @@ impl Client {
         let url = Arc::new(PeerUrl::parse(&format!("{scheme}://{authority}"))?);
         let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
         let on = |mut connection: HttpConnection| async {
-            let (headers, body) = (head.headers.clone(), body.clone());
+            let headers = head.headers.clone();
+            let body = body.clone();
             let sent = connection.send(&head.method, path, headers, body, within);
             let answer = sent.await?;
             let body = connection.collect(within, body_limit).await?;

@@ -393,7 +393,8 @@ mod tests {
         let limit = ConnectionLimit::new("test", 3);
         let active = limit.admit().await;
         active.activate();
-        let (older, newer) = (limit.admit().await, limit.admit().await);
+        let older = limit.admit().await;
+        let newer = limit.admit().await;
         let mut admission = Box::pin(limit.admit());
         assert!(admission.as_mut().now_or_never().is_none(), "no room yet");
         older.evicted().await;
@@ -420,7 +421,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_connection_that_has_been_idle_longest_makes_room() {
         let limit = ConnectionLimit::new("test", 2);
-        let (first, second) = (limit.admit().await, limit.admit().await);
+        let first = limit.admit().await;
+        let second = limit.admit().await;
         let open = [&first, &first, &second].map(ConnectionPermit::begin_request);
         let mut admission = pin!(limit.admit());
         assert!(timeout(10 * RETRY, &mut admission).await.is_err());
@@ -486,7 +488,8 @@ mod tests {
         assert!(!crowd.iter().any(|(permit, _)| is_evicted(permit)));
 
         tokio::time::sleep(PROBE_PORT_DELIVERY_MAX).await;
-        let (mut open, mut successors) = (Some(open), Vec::new());
+        let mut open = Some(open);
+        let mut successors = Vec::new();
         for left in (0..4).rev() {
             limit.make_room();
             open.take_if(|_| is_evicted(&crowd[0].0));

@@ -104,7 +104,8 @@ async fn connected() -> (HttpConnection, DuplexStream) {
 
 /// Posts a message, and returns the status and the body of the answer.
 async fn exchange(connection: &mut HttpConnection) -> Result<(StatusCode, Bytes), ClientError> {
-    let (headers, message) = (HeaderMap::new(), Bytes::from_static(b"message"));
+    let headers = HeaderMap::new();
+    let message = Bytes::from_static(b"message");
     let sent = connection.send(&Method::POST, "/raft", headers, message, LIMIT);
     let status = sent.await?.status;
     Ok((status, connection.collect(LIMIT, 1024).await?))
@@ -177,7 +178,8 @@ async fn errors_are_sorted_by_their_cause() {
 
 /// Posts more than the pipe holds.
 async fn post_large(connection: &mut HttpConnection) -> Result<StatusCode, ClientError> {
-    let (headers, message) = (HeaderMap::new(), vec![0; 1 << 20].into());
+    let headers = HeaderMap::new();
+    let message = vec![0; 1 << 20].into();
     let sent = connection.send(&Method::POST, "/raft", headers, message, LIMIT);
     Ok(sent.await?.status)
 }

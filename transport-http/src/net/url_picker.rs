@@ -24,7 +24,8 @@ impl UrlPicker {
 
     /// Replaces the list and picks its first URL, unless it still contains the current one.
     pub(crate) fn update(&self, urls: Vec<PeerUrl>) {
-        let (mut known, updated) = (self.0.lock(), UrlPicker::new(urls));
+        let mut known = self.0.lock();
+        let updated = UrlPicker::new(urls);
         updated.prefer(&known[0]);
         *known = updated.0.into_inner();
     }

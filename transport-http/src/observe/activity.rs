@@ -161,10 +161,8 @@ impl Activity {
         let mut status = self.status.lock();
         if !status.is_closed && status.peer.deactivate() == Transition::Deactivated {
             self.active.decrement(1.0);
-            let (peer, cause) = (
-                self.peer,
-                "the peer was removed, or the transport was stopped".into(),
-            );
+            let peer = self.peer;
+            let cause = "the peer was removed, or the transport was stopped".into();
             self.tell(LinkEvent::Down { peer, cause });
         }
         status.is_closed = true;

@@ -143,7 +143,8 @@ mod tests {
     #[test]
     fn a_series_is_hidden_while_it_has_no_handle() {
         let series = EndedSeries::default();
-        let (peer, remote) = (series.begin(MemberId(0xb)), series.begin(MemberId(0xb)));
+        let peer = series.begin(MemberId(0xb));
+        let remote = series.begin(MemberId(0xb));
         let _other = series.begin(MemberId(0xc));
         assert_eq!(shown(&series), [0, 1, 2, 3, 4, 5]);
         drop(peer);

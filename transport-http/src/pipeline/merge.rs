@@ -29,7 +29,9 @@ pub(super) fn encode(
 ) -> Merged {
     let mut body = BytesMut::with_capacity(first.encoded_len());
     first.encode(&mut body);
-    let (mut messages, mut encoded_entries, mut end) = (1, first.own_entries(), last_index(first));
+    let mut messages = 1;
+    let mut encoded_entries = first.own_entries();
+    let mut end = last_index(first);
     while let Some(mut next) = rest.next_if(|next| {
         is_same_flow(first.as_ref(), next.as_ref())
             && next.as_ref().index == end
@@ -39,7 +41,8 @@ pub(super) fn encode(
         messages += 1;
         encoded_entries += next.own_entries();
         // Zero values are not encoded, so the merged message keeps the index and log term of the first append.
-        (next.as_mut().index, next.as_mut().log_term) = (0, 0);
+        next.as_mut().index = 0;
+        next.as_mut().log_term = 0;
         next.encode(&mut body);
     }
     Merged {

@@ -24,7 +24,8 @@ pub(crate) enum PostError {
 
 /// Returns `Ok` if the peer's Raft has accepted the message. Logs the same rejections as etcd's `checkPostResponse`.
 pub(crate) fn check_answer(peer: &PeerContext, head: &Parts, body: &[u8]) -> Result<(), PostError> {
-    let (env, status) = (&peer.env, head.status);
+    let env = &peer.env;
+    let status = head.status;
     match PostVerdict::read(status, body) {
         PostVerdict::Delivered => Ok(()),
         PostVerdict::Removed if env.is_from_member(&head.headers) => Err(PostError::Removed),

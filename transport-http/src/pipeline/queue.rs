@@ -139,7 +139,8 @@ impl PipelineQueue {
     /// Drops and returns all messages if more than [`MESSAGES_MAX`] proposals are queued. Call it when a connection
     /// fails, so that a long backlog is not delivered after an outage, when its clients have given up.
     pub(crate) fn drop_backlog(&self) -> Vec<EncodedMessage> {
-        let (mut state, mut dropped) = (self.state.lock(), Vec::new());
+        let mut state = self.state.lock();
+        let mut dropped = Vec::new();
         if state.proposals > MESSAGES_MAX {
             state.proposals = 0;
             state.lane.drain(usize::MAX, &mut dropped);

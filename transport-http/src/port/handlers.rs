@@ -200,7 +200,8 @@ impl<R: Raft> Transport<R> {
         request: Request<PeerBody>,
     ) -> Result<(Bytes, Reservation), Verdict> {
         let shared = &self.0;
-        let (config, log) = (&shared.env.config, &shared.env.refusals);
+        let config = &shared.env.config;
+        let log = &shared.env.refusals;
         let limit = config.limits.post_body_bytes;
         let mut reserved = Reservation {
             budget: shared.posted.clone(),

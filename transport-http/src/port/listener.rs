@@ -229,9 +229,11 @@ where
     ) -> hyper::Result<Option<StreamWriter>> {
         let config = self.transport.config();
         let accepted = Arc::new(Mutex::new(None));
-        let (port, accepting) = (Arc::clone(self), Arc::clone(&accepted));
+        let port = Arc::clone(self);
+        let accepting = Arc::clone(&accepted);
         let service = service_fn(move |mut request: Request<HyperBody>| {
-            let (port, accepting) = (Arc::clone(&port), Arc::clone(&accepting));
+            let port = Arc::clone(&port);
+            let accepting = Arc::clone(&accepting);
             let open = permit.as_ref().map(ConnectionPermit::begin_request);
             let permit = permit.clone();
             // Only a GET can request a stream.

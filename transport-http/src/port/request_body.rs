@@ -36,7 +36,8 @@ impl BodyProgress {
             return true;
         }
         let is_fast_enough = self.bytes >= self.bytes_min;
-        (self.bytes, self.waited) = (0, Duration::ZERO);
+        self.bytes = 0;
+        self.waited = Duration::ZERO;
         is_fast_enough
     }
 }

@@ -32,7 +32,8 @@ where
     }
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
-        let (transport, request) = (self.clone(), request.map(PeerBody::boxed));
+        let transport = self.clone();
+        let request = request.map(PeerBody::boxed);
         Box::pin(async move { Ok(transport.answer(request, None).await) })
     }
 }

@@ -191,7 +191,8 @@ impl<R: Raft> Transport<R> {
     /// Rejects a snapshot before its database is transferred if Raft would reject it anyway.
     pub(super) fn admit_snapshot(&self, message: &Message) -> Result<(), Verdict> {
         let shared = &self.0;
-        let (from, to) = (MemberId(message.from), MemberId(message.to));
+        let from = MemberId(message.from);
+        let to = MemberId(message.to);
         let error = if to != shared.env.config.id {
             ProcessError::NotForUs(to)
         } else if shared.owner.is_id_removed(from) {

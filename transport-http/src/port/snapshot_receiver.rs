@@ -108,8 +108,10 @@ pub(super) async fn save(
     pieces: Pieces,
     progress: Progress,
 ) -> Result<u64, Verdict> {
-    let (sink, limits) = (Arc::clone(&env.config.snapshot_sink), &env.config.limits);
-    let (reserve, message) = (limits.snapshot_disk_reserve_bytes, message.clone());
+    let sink = Arc::clone(&env.config.snapshot_sink);
+    let limits = &env.config.limits;
+    let reserve = limits.snapshot_disk_reserve_bytes;
+    let message = message.clone();
     let begin = move |sink| DatabaseWriter::begin(sink, reserve, &message, progress);
     // The writer task's timeout is longer than the request handler's, so that the handler detects a silent sender
     // first.

@@ -135,7 +135,8 @@ impl<R: Raft> Transport<R> {
         transfer: &Transfer,
         message: Message,
     ) -> Result<(), Verdict> {
-        let (term, limits) = (message.term, &self.config().limits);
+        let term = message.term;
+        let limits = &self.config().limits;
         let within = limits.snapshot_answer_timeout_for(transfer.length);
         if term > transfer.delivered_term.load(Relaxed) {
             self.process(message, within).await.map_err(refused)?;
@@ -168,8 +169,10 @@ impl<R: Raft> Transport<R> {
         permit: OwnedSemaphorePermit,
     ) -> Result<Arc<Transfer>, Verdict> {
         self.admit_snapshot(&envelope.message)?;
-        let (term, cancel) = (envelope.message.term, self.0.env.cancel.child_token());
-        let ((sender, received), (ended, outcome)) = (pieces(cancel.clone()), watch::channel(None));
+        let term = envelope.message.term;
+        let cancel = self.0.env.cancel.child_token();
+        let (sender, received) = pieces(cancel.clone());
+        let (ended, outcome) = watch::channel(None);
         let transfer = Arc::new(Transfer {
             id,
             sender: MemberId(envelope.message.from),

@@ -96,7 +96,8 @@ impl Database {
         &self,
         work: impl FnOnce(&mut Open) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let (open, within) = (Arc::clone(&self.open), self.within);
+        let open = Arc::clone(&self.open);
+        let within = self.within;
         let working = step(self.blocks, move || {
             let mut open = open.lock();
             work(open.as_mut().ok_or(io::ErrorKind::NotConnected)?)

@@ -120,7 +120,8 @@ impl<'a> Upload<'a> {
     /// Runs until the receiver's Raft node has accepted the snapshot, or the upload has failed permanently.
     pub(super) async fn run(mut self) -> Result<(), SendError> {
         let can_seek = self.database.try_rewind().await;
-        let (mut leader, own) = (self.peer.env.leader.subscribe(), self.peer.env.config.id);
+        let mut leader = self.peer.env.leader.subscribe();
+        let own = self.peer.env.config.id;
         // Whether the upload can pause during an election. It cannot once data is being sent to a receiver that is
         // unable to resume in a later term.
         let can_pause = AtomicBool::new(true);
@@ -209,7 +210,8 @@ impl<'a> Upload<'a> {
     /// Queries the resume offset. Returns `None` if the receiver does not support resumable transfers.
     async fn ask(&mut self, connection: &mut HttpConnection) -> Result<Option<Offer>, SendError> {
         let env = &self.peer.env;
-        let (headers, within) = (env.identity.request_headers(None), env.config.read_timeout);
+        let headers = env.identity.request_headers(None);
+        let within = env.config.read_timeout;
         let asking = connection.send(&Method::GET, &self.path, headers, Bytes::new(), within);
         let head = asking.await?;
         let text = connection
@@ -298,7 +300,8 @@ impl<'a> Upload<'a> {
     ) -> io::Result<()> {
         let limiter = &self.peer.env.snapshot_limiter;
         let mut offset = offer.map_or(0, |offer| offer.offset);
-        let (mut speed, mut sent) = (LinkSpeed::default(), (0, Instant::now()));
+        let mut speed = LinkSpeed::default();
+        let mut sent = (0, Instant::now());
         // The connection has a deadline for each write, and reports its own errors.
         while let Ok(room) = chunks.reserve().await {
             speed.add(sent.0, sent.1.elapsed());

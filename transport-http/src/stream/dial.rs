@@ -151,10 +151,12 @@ async fn request_stream(
     kind: StreamKind,
     mut connection: HttpConnection,
 ) -> Result<HttpConnection, DialError> {
-    let (env, config) = (&peer.env, &peer.env.config);
+    let env = &peer.env;
+    let config = &peer.env.config;
     let mut headers = env.identity.request_headers(Some(peer.id));
     headers.extend(env.takes_wrapped.then_some(wrapped::ACCEPTED));
-    let (path, within) = (kind.path(config.id), config.read_timeout);
+    let path = kind.path(config.id);
+    let within = config.read_timeout;
     let request = connection.send(&Method::GET, &path, headers, Bytes::new(), within);
     let head = request.await?;
     // An authentication layer sends no version header, so its response would be mistaken for that of an old member.

@@ -154,7 +154,8 @@ impl Inbox {
         let queues: [fn(&Inbox) -> &ReceiveQueue; 2] =
             [|inbox| &inbox.receive, |inbox| &inbox.proposals];
         for queue in queues {
-            let (inbox, owner) = (Arc::clone(self), Arc::clone(owner));
+            let inbox = Arc::clone(self);
+            let owner = Arc::clone(owner);
             self.peer
                 .spawn(async move { inbox.work(queue(&inbox), &owner).await });
         }

@@ -318,7 +318,8 @@ impl Outbox {
 
     /// Drops the queued appends and reports the peer unreachable.
     pub(crate) fn drop_appends(&self) {
-        let (mut state, mut queued) = (self.state.lock(), Vec::new());
+        let mut state = self.state.lock();
+        let mut queued = Vec::new();
         state.lane.drain(usize::MAX, &mut queued);
         let appends = queued.extract_if(.., |message| {
             message.as_ref().route_kind() == Some(MessageType::Append)

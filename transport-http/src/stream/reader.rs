@@ -163,7 +163,8 @@ impl StreamReader {
                 "request sent was refused by remote peer"
             );
         }
-        let (activity, source) = (&self.peer.activity, self.kind.into());
+        let activity = &self.peer.activity;
+        let source = self.kind.into();
         match error {
             // An old peer that does not support the stream is still active.
             DialError::Unsupported => {}
@@ -311,7 +312,9 @@ impl StreamReader {
         decoder: &mut StreamDecoder,
         batch: &mut Vec<Message>,
     ) -> Result<usize, FrameError> {
-        let (mut messages, mut received, mut heartbeats) = (0, 0, 0);
+        let mut messages = 0;
+        let mut received = 0;
+        let mut heartbeats = 0;
         let paused = self.peer.is_paused();
         let outcome = loop {
             let bytes = match decoder.next_into(batch) {

@@ -287,7 +287,8 @@ impl StreamBody {
         self.batches = self.batches.wrapping_add(1);
         let is_timed = self.batches.is_multiple_of(TIMED_EVERY);
         let timed = is_timed.then(time::Instant::now);
-        let (mut sent, mut entries) = (0, 0);
+        let mut sent = 0;
+        let mut entries = 0;
         let mut batch = std::mem::take(&mut self.batch);
         for message in &batch {
             if message.as_ref().is_wrapped() && !self.takes_wrapped {
@@ -394,7 +395,8 @@ impl StreamEncoder {
 
     /// Appends one message to the frame. Returns its size as counted by etcd's sent-bytes metric.
     fn encode(&mut self, message: &EncodedMessage, to: &mut Output) -> Result<usize, EncodeError> {
-        let (entries, message) = (message.entries(), message.as_ref());
+        let entries = message.entries();
+        let message = message.as_ref();
         match (self, entries) {
             (StreamEncoder::MsgApp(encoder), None) => encoder.encode(message, to),
             (StreamEncoder::MsgApp(encoder), Some(entries)) => {

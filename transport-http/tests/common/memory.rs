@@ -29,7 +29,8 @@ pub(crate) fn member(net: &MemoryNetwork, id: u64) -> Member {
 
 /// Starts two members and waits for their streams.
 pub(crate) async fn pair(net: &MemoryNetwork) -> (Member, Member) {
-    let (a, b) = (member(net, 1), member(net, 2));
+    let a = member(net, 1);
+    let b = member(net, 2);
     a.add(&b);
     b.add(&a);
     a.streams_up(1).await;

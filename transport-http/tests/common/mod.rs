@@ -48,7 +48,8 @@ pub(crate) async fn soon<F: Future>(what: &str, future: F) -> F::Output {
 /// Sets the timeouts to an hour, so that a test fails if the transport waits for one.
 pub(crate) fn endless(config: &mut TransportConfig) {
     const HOUR: Duration = Duration::from_secs(3600);
-    (config.read_timeout, config.write_timeout) = (HOUR, HOUR);
+    config.read_timeout = HOUR;
+    config.write_timeout = HOUR;
     config.limits.post_timeout = HOUR;
     config.limits.snapshot_chunk_timeout = HOUR;
 }
@@ -246,7 +247,8 @@ impl Member {
 
 /// Starts two members and waits for their streams.
 pub(crate) async fn pair() -> (Member, Member) {
-    let (a, b) = (Member::start(1).await, Member::start(2).await);
+    let a = Member::start(1).await;
+    let b = Member::start(2).await;
     a.add(&b);
     b.add(&a);
     a.streams_up(1).await;

@@ -256,7 +256,8 @@ async fn remotes_end_when_they_expire_or_their_member_is_removed() {
 #[tokio::test(start_paused = true)]
 async fn pipeline_workers_come_with_messages_and_go_without() {
     let net = MemoryNetwork::default();
-    let (a, b) = (member(&net, 1), member(&net, 2));
+    let a = member(&net, 1);
+    let b = member(&net, 2);
     let urls = b.urls();
     a.transport.add_remote(b.id, &urls).unwrap();
     let tasks = || {

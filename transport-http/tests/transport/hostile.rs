@@ -62,7 +62,8 @@ fn frames(kind: &str) -> (Vec<Message>, BytesMut, Vec<usize>) {
 
 /// Encodes messages for a stream of this kind. Returns the end of each frame.
 fn encode(kind: &str, messages: &[Message]) -> (BytesMut, Vec<usize>) {
-    let (mut bytes, mut ends) = (BytesMut::new(), Vec::new());
+    let mut bytes = BytesMut::new();
+    let mut ends = Vec::new();
     let mut compact = MsgAppEncoder::new();
     let mut plain = MessageEncoder::new();
     for message in messages {

@@ -50,7 +50,8 @@ async fn awaited<T>(event: impl Future<Output = T>) -> T {
 }
 
 async fn pair() -> (End, End) {
-    let (mut one, two) = (End::start(ONE).await, End::start(TWO).await);
+    let mut one = End::start(ONE).await;
+    let two = End::start(TWO).await;
     one.transport.add_peer(TWO, &two.urls).unwrap();
     two.transport.add_peer(ONE, &one.urls).unwrap();
     one.link(|event| (event == LinkEvent::Up(TWO)).then_some(()))
@@ -171,7 +172,8 @@ async fn the_sender_of_a_database_learns_that_the_receiver_has_no_sink() {
 
 #[tokio::test]
 async fn the_client_and_the_transport_share_the_current_url() {
-    let (mut one, two) = (End::start(ONE).await, End::start(TWO).await);
+    let mut one = End::start(ONE).await;
+    let two = End::start(TWO).await;
     // Nothing can listen on port 0, and this URL sorts first.
     let urls = ["http://127.0.0.1:0".into(), two.urls[0].clone()];
     two.transport.add_peer(ONE, &one.urls).unwrap();
@@ -189,7 +191,8 @@ async fn the_client_and_the_transport_share_the_current_url() {
     // The transport does not dial an idle remote, so only the failed request can change its URL.
     let three = End::start(MemberId(3)).await.transport;
     three.add_remote(TWO, &urls).unwrap();
-    let (client, within) = (three.client(), Duration::from_secs(60));
+    let client = three.client();
+    let within = Duration::from_secs(60);
     assert_eq!(client.by_preference(&urls), [&urls[0], &urls[1]]);
     let response = client.get(&urls[0], Default::default(), within, 0).await;
     assert!(response.is_err());

@@ -35,7 +35,8 @@ fn relay(to: &Member, outages: &watch::Sender<()>) -> Relay {
 
 /// Sends messages from one member to the other until one arrives.
 async fn gets_through(from: &Member, to: &mut Member) {
-    let (id, target) = (from.id.0, to.id.0);
+    let id = from.id.0;
+    let target = to.id.0;
     while to.messages.try_recv().is_ok() {}
     let sending = async {
         let mut pace = tokio::time::interval(Duration::from_millis(20));
@@ -57,7 +58,8 @@ async fn a_black_holed_link_carries_again_after_the_read_timeout() {
     let mut a = Member::start_with(1, patient_writer).await;
     let mut b = Member::start_with(2, patient_writer).await;
     let outages = watch::Sender::new(());
-    let (to_a, to_b) = (relay(&a, &outages), relay(&b, &outages));
+    let to_a = relay(&a, &outages);
+    let to_b = relay(&b, &outages);
     let url = |relay: &Relay| vec![format!("http://127.0.0.1:{}", relay.port)];
     a.transport.add_peer(b.id, &url(&to_b)).unwrap();
     b.transport.add_peer(a.id, &url(&to_a)).unwrap();

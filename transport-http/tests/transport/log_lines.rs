@@ -52,7 +52,8 @@ async fn post(member: &Member, path: &str, headers: &[(&str, &str)], body: &[u8]
 
 #[tokio::test]
 async fn each_cause_of_a_rejected_stream_has_its_own_rate_limited_line() {
-    let (log, started) = (Log::capture(), tokio::time::Instant::now());
+    let log = Log::capture();
+    let started = tokio::time::Instant::now();
     let member = Member::start(1).await;
     let (_listener, urls) = fake_peer().await;
     member.transport.add_peer(MemberId(2), &urls).unwrap();
@@ -166,10 +167,8 @@ async fn rejected_posts_and_snapshots_are_logged() {
 /// Lets a misconfigured member dial and post to another one. Returns the field values of both `expected` lines.
 async fn rejected_by(configure: fn(&mut TransportConfig), expected: [&str; 2]) -> [String; 2] {
     let log = Log::capture();
-    let (member, other) = (
-        Member::start_with(1, configure).await,
-        Member::start(2).await,
-    );
+    let member = Member::start_with(1, configure).await;
+    let other = Member::start(2).await;
     member.add(&other);
     member.send(message(MessageType::RequestVote, 1, 2));
     let values = [log.until(expected[0]).await, log.until(expected[1]).await];
@@ -243,7 +242,8 @@ async fn full_buffers_are_logged_on_both_sides() {
 
 #[tokio::test(start_paused = true)]
 async fn a_peer_that_starts_late_causes_one_warning_per_cause() {
-    let (log, net) = (Log::capture(), MemoryNetwork::default());
+    let log = Log::capture();
+    let net = MemoryNetwork::default();
     let a = memory::member(&net, 1);
     a.add_at_port(2, 2);
     let campaign_for_a_minute = async || {

@@ -115,7 +115,8 @@ async fn adding_updating_and_removing_is_idempotent() {
 
 #[tokio::test]
 async fn an_update_leads_to_the_new_address() {
-    let (a, mut b) = (Member::start(1).await, Member::start(2).await);
+    let a = Member::start(1).await;
+    let mut b = Member::start(2).await;
     a.transport
         .add_peer(b.id, &url("http://127.0.0.1:1"))
         .unwrap();
@@ -262,7 +263,8 @@ async fn stopping_joins_every_task_and_is_final() {
             .num_alive_tasks()
     };
     assert!(tasks() > idle + 10, "{}", tasks());
-    let (transport, address) = (a.transport.clone(), a.address);
+    let transport = a.transport.clone();
+    let address = a.address;
     transport.stop().await;
     transport.stop().await;
     let (_, head) = open_stream(address, "message", 2, 1).await;

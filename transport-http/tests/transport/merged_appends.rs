@@ -13,18 +13,23 @@ async fn posted_appends_keep_their_order_and_only_consecutive_ones_merge() {
             endless(config);
             config.merges_posted_appends = true;
         });
-        let (a, mut b) = (a.await, Member::start_with(2, endless).await);
+        let a = a.await;
+        let mut b = Member::start_with(2, endless).await;
         peers.for_each(|id| a.add_at_port(id, b.address.port()));
-        let (mut random, mut index, mut term) = (SmallRng::seed_from_u64(1), 0, 5);
+        let mut random = SmallRng::seed_from_u64(1);
+        let mut index = 0;
+        let mut term = 5;
         let sent = Vec::from_iter((0..1000).map(|_| {
             index += 1 + u64::from(random.random_ratio(1, 99));
             term += u64::from(random.random_ratio(1, 99));
             let mut append = append(1, 2, index, random.random_range(0..40_000));
-            (append.term, append.commit) = (term, index);
+            append.term = term;
+            append.commit = index;
             append
         }));
         a.transport.send(sent.clone());
-        let (mut rest, mut posts) = (&sent[..], 0);
+        let mut rest = &sent[..];
+        let mut posts = 0;
         while !rest.is_empty() {
             let got = b.message().await;
             let parts = rest.split_off(..got.entries.len()).unwrap();

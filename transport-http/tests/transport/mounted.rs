@@ -17,7 +17,8 @@ async fn posts_streams_and_a_snapshot_from_a_file_pass_a_router_of_axum() {
     // With a single subscriber, tracing would let the thread of another test turn a line off for good.
     let _second = tracing::Dispatch::new(Warnings::of(""));
     let _log = tracing::subscriber::set_default(warnings.clone());
-    let (dir, (listener, urls)) = (tempfile::tempdir().unwrap(), fake_peer().await);
+    let dir = tempfile::tempdir().unwrap();
+    let (listener, urls) = fake_peer().await;
     let mut config = TransportConfig::new(MemberId(2), CLUSTER);
     config.snapshot_sink = Arc::new(SnapDir::new(dir.path(), &config.recorder));
     let (mounted, mut events) = Transport::start_with_events(config).unwrap();
@@ -45,7 +46,8 @@ async fn posts_streams_and_a_snapshot_from_a_file_pass_a_router_of_axum() {
     mounted.send(vec![append(2, 1, 1, 9)]);
     assert_eq!(other.message().await, append(2, 1, 1, 9));
 
-    let (path, state) = (dir.path().join("state"), b"0123456".repeat(100_000));
+    let path = dir.path().join("state");
+    let state = b"0123456".repeat(100_000);
     assert!(
         SnapshotFile::open(&path)
             .unwrap_err()

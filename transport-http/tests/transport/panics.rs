@@ -61,7 +61,8 @@ async fn a_post_that_raft_panics_on_is_answered() {
 
 #[tokio::test]
 async fn a_panic_at_a_report_ends_no_worker_of_the_pipeline() {
-    let (a, mut b) = (Member::start(1).await, Member::start(2).await);
+    let a = Member::start(1).await;
+    let mut b = Member::start(2).await;
     let nobody = "http://127.0.0.1:1".to_owned();
     a.transport.add_peer(MemberId(2), &[nobody]).unwrap();
     // One panic per worker.

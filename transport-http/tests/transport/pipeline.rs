@@ -109,7 +109,8 @@ async fn read_post(
 }
 
 async fn start() -> (Member, FakePeer) {
-    let (a, peer) = (Member::start(1).await, FakePeer::start().await);
+    let a = Member::start(1).await;
+    let peer = FakePeer::start().await;
     a.transport.add_peer(MemberId(2), &peer.urls).unwrap();
     (a, peer)
 }
@@ -426,10 +427,8 @@ async fn an_answer_that_does_not_come_fails_at_its_deadline() {
 
 #[tokio::test]
 async fn a_blocked_pipeline_does_not_prevent_a_stop() {
-    let (a, mut peer) = (
-        Member::start_with(1, endless).await,
-        FakePeer::start().await,
-    );
+    let a = Member::start_with(1, endless).await;
+    let mut peer = FakePeer::start().await;
     a.transport.add_peer(MemberId(2), &peer.urls).unwrap();
     let mut held = Vec::new();
     for index in 1..=4 {
@@ -447,7 +446,8 @@ async fn a_blocked_pipeline_does_not_prevent_a_stop() {
 
 #[tokio::test]
 async fn between_two_transports_without_streams() {
-    let (a, mut b) = (Member::start(1).await, Member::start(2).await);
+    let a = Member::start(1).await;
+    let mut b = Member::start(2).await;
     // b does not know a and refuses its dials. The first posted message of a introduces it.
     a.add(&b);
     let context = Bytes::from_static(b"ctx");

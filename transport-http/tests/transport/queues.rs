@@ -31,7 +31,8 @@ async fn members(net: &MemoryNetwork, has_streams: bool) -> (Member, Member) {
     if has_streams {
         return pair(net).await;
     }
-    let (a, b) = (member(net, 1), member(net, 2));
+    let a = member(net, 1);
+    let b = member(net, 2);
     a.add(&b);
     (a, b)
 }

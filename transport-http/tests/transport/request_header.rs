@@ -23,7 +23,8 @@ async fn member_with_key(id: u64, key: &'static str) -> Member {
 
 #[tokio::test]
 async fn every_request_has_the_header_and_no_error_shows_its_value() {
-    let (dir, (listener, urls)) = (tempfile::tempdir().unwrap(), fake_peer().await);
+    let dir = tempfile::tempdir().unwrap();
+    let (listener, urls) = fake_peer().await;
     let mut config = TransportConfig::new(MemberId(2), CLUSTER);
     config.snapshot_sink = Arc::new(SnapDir::new(dir.path(), &config.recorder));
     let (mounted, _events) = Transport::start_with_events(config).unwrap();

@@ -163,7 +163,8 @@ async fn a_cut_peer_hears_and_says_nothing_until_it_is_mended() {
 #[tokio::test]
 async fn streams_come_back_when_a_member_does() {
     let (mut a, b) = pair().await;
-    let (id, address) = (b.id, b.address);
+    let id = b.id;
+    let address = b.address;
     b.stop().await;
     let gone = async {
         while a.transport.active_since(id).is_some() {

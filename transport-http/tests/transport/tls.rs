@@ -156,7 +156,8 @@ async fn a_write_that_fails_before_the_refusal_is_read_reports_the_refusal() {
 
 #[tokio::test]
 async fn certificates_of_strangers_and_none_at_all_are_refused_on_both_sides() {
-    let (ours, theirs) = (Authority::new("ours"), Authority::new("theirs"));
+    let ours = Authority::new("ours");
+    let theirs = Authority::new("theirs");
     let files = Files::new(&ours, LEAF);
     let member = secure(1, files.settings()).await;
     Asker::new(files.settings()).comes_in(&member).await;
@@ -199,16 +200,14 @@ async fn certificates_of_strangers_and_none_at_all_are_refused_on_both_sides() {
 #[tokio::test]
 async fn only_allowed_common_names_come_in_and_are_dialled() {
     let authority = Authority::new("ca");
-    let (etcd, other) = (
-        Files::new(
-            &authority,
-            Leaf {
-                common_name: "etcd",
-                ..LEAF
-            },
-        ),
-        Files::new(&authority, LEAF),
+    let etcd = Files::new(
+        &authority,
+        Leaf {
+            common_name: "etcd",
+            ..LEAF
+        },
     );
+    let other = Files::new(&authority, LEAF);
     let picky = TlsSettings {
         allowed_cns: vec!["etcd2".into(), "etcd".into()],
         ..etcd.settings()

@@ -75,10 +75,8 @@ fn failures(side: &str, cause: &str) -> String {
 async fn members_exchange_messages_and_stay_connected_for_hours() {
     let net = MemoryNetwork::default();
     let files = Files::new(&Authority::new("ca"), LEAF);
-    let ((mut a, _), (mut b, _)) = (
-        secure(&net, 1, files.settings()),
-        secure(&net, 2, files.settings()),
-    );
+    let (mut a, _) = secure(&net, 1, files.settings());
+    let (mut b, _) = secure(&net, 2, files.settings());
     introduce(&a, &b);
     introduce(&b, &a);
     a.streams_up(1).await;
@@ -97,8 +95,10 @@ async fn members_exchange_messages_and_stay_connected_for_hours() {
 #[tokio::test(start_paused = true)]
 async fn a_stranger_s_certificate_is_refused_and_counted_on_both_sides() {
     let net = MemoryNetwork::default();
-    let (ours, theirs) = (Authority::new("ours"), Authority::new("theirs"));
-    let (ours, theirs) = (Files::new(&ours, LEAF), Files::new(&theirs, LEAF));
+    let ours = Authority::new("ours");
+    let theirs = Authority::new("theirs");
+    let ours = Files::new(&ours, LEAF);
+    let theirs = Files::new(&theirs, LEAF);
     let (mut a, dials) = secure(&net, 1, ours.settings());
     let (b, _) = secure(&net, 2, theirs.settings());
     introduce(&a, &b);

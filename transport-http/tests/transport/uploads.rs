@@ -62,7 +62,8 @@ fn large_snapshot() -> Message {
 #[tokio::test(start_paused = true)]
 async fn a_snapshot_message_may_take_long_if_it_makes_progress() {
     let net = MemoryNetwork::default();
-    let (mut a, mut peer) = (member(&net, 1), listen(&net, 2));
+    let mut a = member(&net, 1);
+    let mut peer = listen(&net, 2);
     a.add_at_port(2, 2);
     a.transport.send(vec![large_snapshot()]);
     let mut others = Vec::new();
@@ -85,7 +86,8 @@ async fn a_snapshot_message_may_take_long_if_it_makes_progress() {
 #[tokio::test(start_paused = true)]
 async fn a_snapshot_message_without_progress_fails_at_its_deadline() {
     let net = MemoryNetwork::default();
-    let (mut a, mut peer) = (member(&net, 1), listen(&net, 2));
+    let mut a = member(&net, 1);
+    let mut peer = listen(&net, 2);
     a.add_at_port(2, 2);
     a.transport.send(vec![large_snapshot()]);
     let mut others = Vec::new();
@@ -141,7 +143,8 @@ async fn a_database_continues_after_the_receiver_has_paused() {
         net: net.clone(),
         timeouts: Mutex::default(),
     });
-    let (listener, mut peer) = (listen(&net, 1), listen(&net, 2));
+    let listener = listen(&net, 1);
+    let mut peer = listen(&net, 2);
     let through = Arc::clone(&connector);
     let a = Member::start_on(
         1,

@@ -27,7 +27,8 @@ fn bytes() -> impl Strategy<Value = bytes::Bytes> {
 prop_compose! {
     fn entries()(kind in 0..3, term in number(), index in number(), data in bytes(), context in bytes(), sync_log in any::<bool>())
     -> eraftpb::Entry {
-        let (entry_type, (unknown_fields, cached_size)) = (ProtobufEnum::from_i32(kind).unwrap(), Default::default());
+        let entry_type = ProtobufEnum::from_i32(kind).unwrap();
+        let (unknown_fields, cached_size) = Default::default();
         eraftpb::Entry { entry_type, term, index, data, context, sync_log, unknown_fields, cached_size }
     }
 }
@@ -144,7 +145,8 @@ async fn appends_keep_their_order_and_only_a_peer_that_has_asked_gets_wrapped_on
 
 #[tokio::test]
 async fn the_pipeline_asks_first_and_again_after_a_failure() {
-    let (mut sender, (listener, urls)) = (Member::start(1).await, fake_peer().await);
+    let mut sender = Member::start(1).await;
+    let (listener, urls) = fake_peer().await;
     sender.transport.add_remote(MemberId(2), &urls).unwrap();
     let expect = async |start: &str, status: &str, headers: &str| {
         let mut raw = Raw::accept(&listener).await;

@@ -37,11 +37,13 @@ fn main() -> ExitCode {
 
 /// Generates everything. With `--check` it fails if a checked-in file differs from the generated one.
 fn run(check: bool) -> Result<()> {
-    let (root, fresh) = (workspace::root(), tempfile::tempdir());
+    let root = workspace::root();
+    let fresh = tempfile::tempdir();
     let fresh = fresh.context("cannot make a temporary directory")?;
     generate(&root, fresh.path())?;
     for dir in [MESSAGES_DIR, SCHEMA_DIR] {
-        let (present, fresh) = (root.join(dir), fresh.path().join(dir));
+        let present = root.join(dir);
+        let fresh = fresh.path().join(dir);
         if !check {
             update(&present, &fresh)?;
         }
@@ -58,7 +60,8 @@ fn generate(root: &Path, out: &Path) -> Result<()> {
     let protos = files(&root.join(PROTO_DIR))?;
     let mut descriptors = protox::compile(&protos, [root.join(PROTO_DIR)])
         .map_err(|error| anyhow!("{}: {error}", error.file().unwrap_or(PROTO_DIR)))?;
-    let (schema, messages) = (out.join(SCHEMA_DIR), out.join(MESSAGES_DIR));
+    let schema = out.join(SCHEMA_DIR);
+    let messages = out.join(MESSAGES_DIR);
     for dir in [&schema, &messages] {
         fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     }
@@ -126,10 +129,8 @@ fn update(present: &Path, fresh: &Path) -> Result<()> {
         }
     }
     for file in files(fresh)? {
-        let (text, path) = (
-            workspace::read(&file)?,
-            present.join(file.file_name().unwrap_or_default()),
-        );
+        let text = workspace::read(&file)?;
+        let path = present.join(file.file_name().unwrap_or_default());
         if workspace::read(&path).is_ok_and(|old| old == text) {
             continue;
         }
@@ -171,7 +172,8 @@ mod tests {
     fn missing_stale_and_changed_files_are_differences() {
         for difference in ["changed.rs", "stale.rs", "missing.rs"] {
             let dir = tempfile::tempdir().unwrap();
-            let (present, fresh) = (dir.path().join("present"), dir.path().join("fresh"));
+            let present = dir.path().join("present");
+            let fresh = dir.path().join("fresh");
             for (dir, name, text) in [
                 (&present, "same.rs", "1"),
                 (&fresh, "same.rs", "1"),

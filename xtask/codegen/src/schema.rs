@@ -34,7 +34,8 @@ pub fn generate(files: &FileDescriptorSet) -> Result<String> {
         for service in &file.service {
             for method in &service.method {
                 let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
-                let (request, response) = (method.input_type(), method.output_type());
+                let request = method.input_type();
+                let response = method.output_type();
                 let tables = format!("&{}, &{}", constant(request), constant(response));
                 let is_streaming = method.client_streaming() || method.server_streaming();
                 let streaming = if is_streaming { ".streaming()" } else { "" };

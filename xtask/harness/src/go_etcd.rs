@@ -66,7 +66,8 @@ impl GoEtcd {
     /// Gets a release. The first build takes about two minutes. The error says what is missing: Go or the network.
     pub fn obtain(release: &'static str) -> Result<GoEtcd> {
         let dir = workspace::folder(&format!("go-etcd/{release}"))?;
-        let (etcd, etcdctl) = (dir.join("etcd"), dir.join("etcdctl"));
+        let etcd = dir.join("etcd");
+        let etcdctl = dir.join("etcdctl");
         let _lock = lock(&dir)?;
         if !(etcd.is_file() && etcdctl.is_file()) {
             let unpacked = match release {
@@ -104,7 +105,8 @@ impl GoEtcd {
 /// Builds the program in `xtask/peers/NAME`, which runs one part of Go's etcd.
 pub fn build_peer(name: &str) -> Result<PathBuf> {
     let dir = workspace::folder(&format!("go-etcd/{name}"))?;
-    let (_lock, program) = (lock(&dir)?, dir.join(name));
+    let _lock = lock(&dir)?;
+    let program = dir.join(name);
     build(name, ".", &program)?;
     Ok(program)
 }

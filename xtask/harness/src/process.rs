@@ -15,7 +15,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(25);
 
 /// Repeats a check until it succeeds. After the deadline it returns the last error.
 pub fn eventually<T>(deadline: Duration, mut check: impl FnMut() -> Result<T>) -> Result<T> {
-    let (begun, mut pause) = (Instant::now(), Duration::from_millis(1));
+    let begun = Instant::now();
+    let mut pause = Duration::from_millis(1);
     loop {
         match check() {
             Err(why) if begun.elapsed() > deadline => {

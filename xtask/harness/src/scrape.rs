@@ -105,7 +105,8 @@ impl Scrape {
 
     fn add_type(&mut self, rest: &str) -> Option<()> {
         let (name, kind) = rest.split_once(' ')?;
-        let (name, kind) = (name.to_string(), kind.to_string());
+        let name = name.to_string();
+        let kind = kind.to_string();
         let family = Family {
             name: name.clone(),
             kind,
@@ -208,7 +209,8 @@ fn labels(mut rest: &str) -> Option<(Vec<(String, String)>, &str)> {
 pub fn parse_families(text: &str) -> Result<Vec<Family>, ScrapeError> {
     let family = |line: &str| {
         let mut words = line.split(' ');
-        let (name, kind) = (words.next()?.to_string(), words.next()?.to_string());
+        let name = words.next()?.to_string();
+        let kind = words.next()?.to_string();
         let mut list = || {
             words.next().map(|word| {
                 word.split(',')

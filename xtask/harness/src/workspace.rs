@@ -99,7 +99,8 @@ pub fn parsed(json: &str) -> Result<Value> {
 pub fn copy_sources(from: &Path, to: &Path) -> Result<()> {
     let cannot = || format!("cannot copy the sources to {}", to.display());
     for name in output_of(&mut command("git ls-files"))?.lines() {
-        let (source, copy) = (from.join(name), to.join(name));
+        let source = from.join(name);
+        let copy = to.join(name);
         if fs::read(&copy).ok() != Some(fs::read(&source).with_context(cannot)?) {
             fs::create_dir_all(copy.parent().unwrap_or(to)).with_context(cannot)?;
             fs::copy(source, copy).with_context(cannot)?;

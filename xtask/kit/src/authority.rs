@@ -94,7 +94,8 @@ impl Authority {
 
     /// As [`Self::revoke`], with the next update in this year.
     pub fn revoke_until(&self, serials: &[u8], year: i32) -> (String, Vec<u8>) {
-        let (begin, end) = (date_time_ymd(2020, 1, 1), date_time_ymd(year, 1, 1));
+        let begin = date_time_ymd(2020, 1, 1);
+        let end = date_time_ymd(year, 1, 1);
         let entry = |serial: &u8| RevokedCertParams {
             serial_number: vec![*serial].into(),
             revocation_time: begin,

@@ -76,7 +76,8 @@ impl Keyspace {
 
     /// Puts a key, and returns its previous version.
     pub fn put(&mut self, put: &PutRequest) -> Option<KeyValue> {
-        let (previous, revision) = (self.now(&put.key, b"").pop(), self.revision + 1);
+        let previous = self.now(&put.key, b"").pop();
+        let revision = self.revision + 1;
         let kv = KeyValue {
             key: put.key.clone(),
             value: put.value.clone(),
@@ -94,7 +95,8 @@ impl Keyspace {
         let deleted = self.now(first, end);
         for previous in &deleted {
             let mut kv = KeyValue::default();
-            (kv.key, kv.mod_revision) = (previous.key.clone(), self.revision + 1);
+            kv.key = previous.key.clone();
+            kv.mod_revision = self.revision + 1;
             self.change(EventType::Delete, kv, Some(previous.clone()));
         }
         deleted

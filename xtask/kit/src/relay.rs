@@ -48,10 +48,12 @@ impl Relay {
     {
         let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, port))?;
         listener.set_nonblocking(true)?;
-        let (port, (stop, stopped)) = (listener.local_addr()?.port(), oneshot::channel());
+        let port = listener.local_addr()?.port();
+        let (stop, stopped) = oneshot::channel();
         let thread = thread::spawn(move || {
             let mut runtime = tokio::runtime::Builder::new_current_thread();
-            let (runtime, tasks) = (runtime.enable_all().build().unwrap(), LocalSet::new());
+            let runtime = runtime.enable_all().build().unwrap();
+            let tasks = LocalSet::new();
             tasks.spawn_local(async move {
                 let listener = TcpListener::from_std(listener).unwrap();
                 while let Ok((client, from)) = listener.accept().await {
@@ -101,7 +103,8 @@ async fn relay(
     let mut server = TcpStream::connect((Ipv4Addr::LOCALHOST, to)).await?;
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;
-    let ((requests, to_client), (responses, to_server)) = (client.split(), server.split());
+    let (requests, to_client) = client.split();
+    let (responses, to_server) = server.split();
     let forth = copy(requests, to_server, |bytes| Step::Request(bytes));
     let back = copy(responses, to_client, |bytes| Step::Response(bytes));
     tokio::try_join!(forth, back).map(drop)

@@ -253,13 +253,15 @@ pub fn add_user(name: &str, password: &str) -> AuthUserAddRequest {
 
 /// Gives a role to a user.
 pub fn grant_role(user: &str, role: &str) -> AuthUserGrantRoleRequest {
-    let (user, role) = (bytes(user), bytes(role));
+    let user = bytes(user);
+    let role = bytes(role);
     AuthUserGrantRoleRequest { user, role }
 }
 
 /// Asks for a token.
 pub fn authenticate(name: &str, password: &str) -> AuthenticateRequest {
-    let (name, password) = (bytes(name), bytes(password));
+    let name = bytes(name);
+    let password = bytes(password);
     AuthenticateRequest { name, password }
 }
 

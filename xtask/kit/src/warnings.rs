@@ -41,7 +41,8 @@ impl Subscriber for Warnings {
     }
 
     fn event(&self, event: &Event<'_>) {
-        let (mut message, mut text) = (String::new(), String::new());
+        let mut message = String::new();
+        let mut text = String::new();
         event.record(&mut |field: &Field, value: &dyn Debug| {
             if field.name() == "message" {
                 message = format!("{value:?}");

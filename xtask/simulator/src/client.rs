@@ -90,7 +90,8 @@ impl Client {
             random,
         };
         if client.cluster.settings.graceful {
-            (client.timeout, client.is_unlucky) = (GRACEFUL_TIMEOUT, false);
+            client.timeout = GRACEFUL_TIMEOUT;
+            client.is_unlucky = false;
         }
         client.change_member();
         client
@@ -126,7 +127,8 @@ impl Client {
 
     /// Makes a call, and records it in the history.
     pub async fn call<M: Method<Response: Clone>>(&mut self, request: M) -> Result<M::Response> {
-        let (member, sent) = (self.member, system::now());
+        let member = self.member;
+        let sent = system::now();
         let mut answer = self.send(M::PATH, request.clone()).await;
         let journal = &self.cluster.journal;
         if let Ok(response) = &mut answer {

@@ -204,7 +204,8 @@ impl Cluster {
     /// Gives other disks to a machine whose member is down. With `may_end`, the member may refuse them.
     pub fn swap_disks(&self, number: usize, disks: Disks, may_end: bool) {
         if let Some(machine) = self.state.lock().machines.get_mut(&number) {
-            (machine.disks, machine.has_refused) = (disks, false);
+            machine.disks = disks;
+            machine.has_refused = false;
             machine.loss = if may_end { Loss::Unnoticed } else { Loss::None };
         }
     }
@@ -329,7 +330,9 @@ impl Cluster {
                 rate: f64::from(percent) / 100.0,
                 ..Clock::default()
             };
-            let (mut is_down, mut is_paused, mut is_slow) = (false, false, false);
+            let mut is_down = false;
+            let mut is_paused = false;
+            let mut is_slow = false;
             let own = || faults.iter().filter(|harm| harm.members.contains(number));
             for harm in own() {
                 match harm.fault {
@@ -386,7 +389,8 @@ impl Cluster {
             ..Link::default()
         };
         for Harm { fault, members, .. } in faults {
-            let (from, to) = (members.contains(from), members.contains(to));
+            let from = members.contains(from);
+            let to = members.contains(to);
             match *fault {
                 Fault::Cut => link.is_closed |= from != to,
                 Fault::Split => link.is_closed |= from && to,

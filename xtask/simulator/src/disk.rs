@@ -95,7 +95,8 @@ enum Open {
 
 impl Drive {
     pub fn new(disks: Disks) -> Drive {
-        let (disks, state) = (Mutex::new(disks), Mutex::default());
+        let disks = Mutex::new(disks);
+        let state = Mutex::default();
         Drive {
             disks,
             bucket: None,
@@ -313,10 +314,12 @@ impl Drive {
 
     /// Lets the next operation on a disk fail, if it is its turn.
     fn wear(&self, volume: usize) {
-        let (state, disk) = (&mut *self.state.lock(), &self.disks.lock()[volume]);
+        let state = &mut *self.state.lock();
+        let disk = &self.disks.lock()[volume];
         state.wear[volume] += state.health[volume].errors;
         if state.wear[volume] >= 1.0 {
-            (state.wear[volume], state.has_failed) = (0.0, true);
+            state.wear[volume] = 0.0;
+            state.has_failed = true;
             disk.plan(Plan {
                 fail_at: Some((disk.operations() + 1, ErrorKind::Other)),
                 stop_at: None,

@@ -61,7 +61,8 @@ struct Export {
 /// Records the exported states. The check of backups compares them with the model.
 pub async fn examine(cluster: &Arc<Cluster>) {
     let client = &mut Client::new(cluster.clone(), 0);
-    (client.member, client.is_unlucky) = (cluster.leader(), false);
+    client.member = cluster.leader();
+    client.is_unlucky = false;
     // Fails if auth is off. Another check reports a cluster that does not answer.
     let _ = client.log_in().await;
     let _ = client.call(read_all()).await;
@@ -70,7 +71,8 @@ pub async fn examine(cluster: &Arc<Cluster>) {
     for (at, member) in cluster.numbers().into_iter().enumerate() {
         let disks = empty_disks();
         let drive = Drive::new(disks.clone()).with_bucket(cluster.crash_bucket(member));
-        let ((result, mut ended), written) = (channel(), client.revision);
+        let (result, mut ended) = channel();
+        let written = client.revision;
         let tool = Process::start(Clock::default(), Arc::new(drive), move || {
             result.send(export_all(written).map_err(|error| error.to_string()));
         });
@@ -114,7 +116,8 @@ fn must_cover_outage(cluster: &Cluster) -> bool {
     let numbers = cluster.numbers();
     let all_remain = (0..cluster.settings.members).all(|number| numbers.contains(&number));
     cluster.settings.bucket_outage_ms.is_some_and(|outage_ms| {
-        let (stored, pages) = (Duration::from_millis(2 * outage_ms), cluster.journal.open());
+        let stored = Duration::from_millis(2 * outage_ms);
+        let pages = cluster.journal.open();
         let was_calm = (pages.history.faults.iter()).all(|(time, _)| time.start >= stored);
         all_remain && was_calm && outage_ms > 2 * EARLY_MS
     })

@@ -268,7 +268,9 @@ impl History {
 
 impl<M: Method> fmt::Display for Call<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (member, sent, ended) = (self.member, Time(self.sent), Time(self.ended));
+        let member = self.member;
+        let sent = Time(self.sent);
+        let ended = Time(self.ended);
         writeln!(f, "{sent}  n{member} is asked {}", brief(&self.request))?;
         write!(f, "{ended}  n{member} answers {}", brief(&self.answer))
     }
@@ -276,7 +278,9 @@ impl<M: Method> fmt::Display for Call<M> {
 
 impl fmt::Display for LedgerCall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (member, sent, ended) = (self.member, Time(self.time.start), Time(self.time.end));
+        let member = self.member;
+        let sent = Time(self.time.start);
+        let ended = Time(self.time.end);
         writeln!(f, "{sent}  a client asks {:?}", self.request)?;
         write!(f, "{ended}  n{member} answers {:?}", self.answer)
     }
@@ -290,7 +294,8 @@ impl fmt::Display for Miss {
             method,
             error,
         } = self;
-        let (sent, took) = (Time(time.start), time.end - time.start);
+        let sent = Time(time.start);
+        let took = time.end - time.start;
         write!(
             f,
             "{sent}  n{member} fails {method} after {took:.0?}: {error}"

@@ -71,7 +71,8 @@ impl Journal {
         let journal = Journal::default();
         let subscriber = tracing_subscriber::registry().with(journal.clone());
         tracing::subscriber::set_global_default(subscriber).map_err(|error| error.to_string())?;
-        let (pages, default) = (journal.clone(), panic::take_hook());
+        let pages = journal.clone();
+        let default = panic::take_hook();
         panic::set_hook(Box::new(move |panic| {
             // The simulator itself may panic while it has the lock.
             let members = pages.0.try_lock().map(|pages| pages.members.clone());
@@ -129,7 +130,8 @@ impl Pages {
         let sign = if text.starts_with(UNREACHED) {
             Sign::Founds(cluster())
         } else if let Some(role) = text.strip_prefix("healing: joining as a ") {
-            let (cluster, is_learner) = (cluster(), role.starts_with("learner"));
+            let cluster = cluster();
+            let is_learner = role.starts_with("learner");
             Sign::Joins {
                 cluster,
                 is_learner,
@@ -160,7 +162,8 @@ impl Pages {
         member: usize,
         event: &Event<'_>,
     ) -> Vec<(String, Sender<usize>)> {
-        let (target, level) = (event.metadata().target(), event.metadata().level());
+        let target = event.metadata().target();
+        let level = event.metadata().level();
         let is_outsider = self.outsiders.contains(&Process::current());
         if target == "applied" {
             let mut applied = Applied {
@@ -193,7 +196,8 @@ impl Pages {
         let cued = self.cues.extract_if(.., |(cue, _)| text.contains(&**cue));
         let cued = cued.collect();
         if is_outsider {
-            let (member, text) = (Some(member), format!("{level} {text}"));
+            let member = Some(member);
+            let text = format!("{level} {text}");
             self.lines
                 .extend((target != "disk").then_some(Line { at, member, text }));
             return cued;
@@ -214,10 +218,8 @@ impl Pages {
             .rsplit_once(" at term ")
             .and_then(|(_, term)| term.parse().ok());
         if let Some(term) = term {
-            let (leadership, words) = (
-                Leadership { at, member, term },
-                Vec::from_iter(text.split(' ')),
-            );
+            let leadership = Leadership { at, member, term };
+            let words = Vec::from_iter(text.split(' '));
             match words[..] {
                 [_, "became", "leader", ..] => {
                     self.history.leaders.push(leadership);
@@ -264,7 +266,8 @@ impl Pages {
             );
             self.history.troubles.push(trouble);
         }
-        let (member, text) = (Some(member), format!("{level} {text}"));
+        let member = Some(member);
+        let text = format!("{level} {text}");
         self.lines.push(Line { at, member, text });
         cued
     }

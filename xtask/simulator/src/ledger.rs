@@ -107,7 +107,8 @@ pub struct Filed {
 impl Filed {
     pub fn open(dir: &'static Path) -> io::Result<Filed> {
         RealDisk.create_dir(dir)?;
-        let (mut ledger, mut bookmark) = (Ledger::default(), None);
+        let mut ledger = Ledger::default();
+        let mut bookmark = None;
         if RealDisk.exists(&dir.join("ledger"))? {
             let file = RealDisk.open(&dir.join("ledger"), Access::Read)?;
             let mut bytes = vec![0; file.size()? as usize];

@@ -100,7 +100,8 @@ impl Member {
         drive: Arc<Drive>,
         main: impl FnOnce(Arc<AtomicBool>, Receiver<Job>) -> F + Send + 'static,
     ) -> (Member, Receiver<Exit>) {
-        let ((jobs, receiver), (exit, exits)) = (channel(), channel());
+        let (jobs, receiver) = channel();
+        let (exit, exits) = channel();
         let is_ready = Arc::<AtomicBool>::default();
         let ready = is_ready.clone();
         let process = Process::start(clock, drive.clone(), move || {

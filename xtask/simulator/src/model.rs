@@ -154,7 +154,8 @@ impl Model {
                 return self.compactions.push((at, to.revision));
             }
             Request::LeaseGrant(grant) if self.living(grant.id).is_none() && !lacks_space => {
-                let (id, ttl) = (grant.id, Duration::from_secs(grant.ttl as u64));
+                let id = grant.id;
+                let ttl = Duration::from_secs(grant.ttl as u64);
                 return self.leases.push(Lease {
                     id,
                     ttl,

@@ -262,10 +262,8 @@ impl Connector for Port {
                 state.connecting.add(context.waker());
                 return Poll::Pending;
             }
-            let (there, back) = (
-                state.add_pipe((*member, peer), (*member, peer)),
-                state.add_pipe((peer, *member), (*member, peer)),
-            );
+            let there = state.add_pipe((*member, peer), (*member, peer));
+            let back = state.add_pipe((peer, *member), (*member, peer));
             let end = |peer, reads, writes| End {
                 network: network.clone(),
                 peer,

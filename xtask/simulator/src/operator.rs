@@ -64,7 +64,8 @@ impl Operator {
 
     /// Lets a fault happen, and ends it after `time`.
     pub async fn strike(&self, strike: Strike, time: Duration) {
-        let (cluster, fault) = (&self.cluster, strike.fault);
+        let cluster = &self.cluster;
+        let fault = strike.fault;
         let client = &mut Client::new(cluster.clone(), rand::random());
         if let Fault::Edit(listing) = fault {
             return self.edit(listing, time).await;
@@ -104,7 +105,8 @@ impl Operator {
     /// Chooses the members that a fault hits.
     fn aim(&self, strike: &Strike, cued: Option<usize>) -> Harm {
         let cluster = &self.cluster;
-        let (mut members, origin) = (cluster.numbers(), cued.unwrap_or_else(|| cluster.leader()));
+        let mut members = cluster.numbers();
+        let origin = cued.unwrap_or_else(|| cluster.leader());
         let origin = members.iter().position(|number| *number == origin);
         let first = (origin.unwrap_or_default() + strike.first) % members.len();
         members.rotate_left(first);
@@ -172,7 +174,9 @@ impl Operator {
         let Ok(mut next) = self.next.try_lock() else {
             return;
         };
-        let (fault, member, size) = (harm.fault, harm.members[0], || self.cluster.numbers().len());
+        let fault = harm.fault;
+        let member = harm.members[0];
+        let size = || self.cluster.numbers().len();
         let changing = async {
             if fault == Fault::Update {
                 return self.update(client, member).await;

@@ -121,7 +121,8 @@ pub fn find_all(seeds: Range<u64>) -> Result<()> {
             Some("restart") => Plan::of_restarts,
             _ => Plan::of,
         };
-        let (mut order, mut tried): (Vec<u64>, _) = (seeds.clone().collect(), 0);
+        let mut order: Vec<u64> = seeds.clone().collect();
+        let mut tried = 0;
         order.sort_by_cached_key(|seed| !likely_themes(name).contains(&Plan::theme_of(*seed)));
         let found = run_all(order.into_iter().map(plan_of), run, |plan, verdict| {
             let seed = plan.settings.seed;
@@ -200,7 +201,8 @@ fn plant(patches: &[PathBuf]) -> Result<PathBuf> {
     apply.env("GIT_CEILING_DIRECTORIES", workspace::target());
     workspace::run(apply.args(patches).current_dir(&draft))?;
     // With a version of their own, these crates can share the target directory, and the libraries in it.
-    let (manifest, version) = (draft.join("Cargo.toml"), env!("CARGO_PKG_VERSION"));
+    let manifest = draft.join("Cargo.toml");
+    let version = env!("CARGO_PKG_VERSION");
     let text = workspace::read(&manifest)?.replacen(version, &format!("{version}+planted"), 1);
     workspace::write(&manifest, text)?;
     // Only real changes arrive here, so a second build has nothing to do.
@@ -220,10 +222,8 @@ fn cargo_in(copy: &Path, arguments: &str) -> Command {
 /// Builds the simulator in the patched copy.
 fn build(copy: &Path) -> Result<PathBuf> {
     let mut cargo = cargo_in(copy, workspace::BUILD_SIMULATOR);
-    let (built, program) = (
-        workspace::executable(&mut cargo, "simulator")?,
-        copy.join("simulator"),
-    );
+    let built = workspace::executable(&mut cargo, "simulator")?;
+    let program = copy.join("simulator");
     fs::rename(built, &program).with_context(|| format!("cannot create {}", program.display()))?;
     Ok(program)
 }

@@ -41,7 +41,8 @@ pub async fn work(cluster: Arc<Cluster>, work: Work, time: Duration) {
         Task::Burst { ms } => return burst(client, Duration::from_millis(ms)).await,
         _ => 0,
     };
-    let (begun, beats) = (Instant::now(), time.div_duration_f64(BEAT) as u32);
+    let begun = Instant::now();
+    let beats = time.div_duration_f64(BEAT) as u32;
     let mut starts: Vec<_> = (0..work.times)
         .map(|_| begun + BEAT * client.random.random_range(0..=beats))
         .collect();
@@ -83,7 +84,8 @@ async fn burst(client: &mut Client, time: Duration) {
 /// Checks that each member takes a command and lists all numbers, after all faults.
 pub async fn examine(cluster: &Arc<Cluster>, time_max: Duration) {
     let client = &mut Client::new(cluster.clone(), 0);
-    (client.timeout, client.is_unlucky) = (time_max, false);
+    client.timeout = time_max;
+    client.is_unlucky = false;
     for member in cluster.numbers() {
         for request in [append(0, false), Request::List] {
             client.member = member;
@@ -102,7 +104,8 @@ pub async fn examine(cluster: &Arc<Cluster>, time_max: Duration) {
 /// meanwhile.
 pub async fn recover(cluster: &Arc<Cluster>, time_max: Duration) {
     let client = &mut Client::new(cluster.clone(), rand::random());
-    (client.timeout, client.is_unlucky) = (time_max, false);
+    client.timeout = time_max;
+    client.is_unlucky = false;
     client.change_member();
     let survivor = client.member;
     if call(client, append(0, false)).await.is_err() {

@@ -57,7 +57,8 @@ pub async fn restore(file: &[u8], flags: &str) -> Result<Disks, String> {
     saved.map_err(|error| error.to_string())?;
     let command = format!("etcdutl snapshot restore /backup --data-dir=/data {flags}");
     let words: Vec<_> = command.split(' ').map(OsString::from).collect();
-    let ((status, mut ended), drive) = (channel(), Arc::new(Drive::new(disks.clone())));
+    let (status, mut ended) = channel();
+    let drive = Arc::new(Drive::new(disks.clone()));
     let tool = Process::start(Clock::default(), drive, move || {
         status.send(node_bin::tools::run(&words));
     });

@@ -91,7 +91,9 @@ async fn play(plan: Plan, journal: Journal) {
     let deadline = end.unwrap_or_default() + overtime;
     let mut steps = JoinSet::new();
     for step in plan.steps {
-        let (cluster, operator, journal) = (cluster.clone(), operator.clone(), journal.clone());
+        let cluster = cluster.clone();
+        let operator = operator.clone();
+        let journal = journal.clone();
         steps.spawn(async move {
             let doing = async {
                 sleep(step.start()).await;
@@ -164,7 +166,9 @@ async fn examine_intact(cluster: &Arc<Cluster>) {
 /// Asks a member for a put, all keys, their hash, and whether it is ready.
 async fn examine(cluster: &Arc<Cluster>, member: usize) -> Survivor {
     let client = &mut Client::new(cluster.clone(), 0);
-    (client.member, client.timeout, client.is_unlucky) = (member, TIMEOUT, false);
+    client.member = member;
+    client.timeout = TIMEOUT;
+    client.is_unlucky = false;
     let serves = async {
         // Fails if auth is off.
         let _ = client.log_in().await;

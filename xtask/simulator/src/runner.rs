@@ -91,18 +91,19 @@ impl Runner {
         if self.run(plan)? == verdict {
             return Ok(verdict);
         }
-        let (first, second) = (
-            self.printing(plan, "steps")?.1,
-            self.printing(plan, "steps")?.1,
-        );
-        let (first, second): (Vec<_>, Vec<_>) = (first.lines().collect(), second.lines().collect());
+        let first = self.printing(plan, "steps")?.1;
+        let second = self.printing(plan, "steps")?.1;
+        let first: Vec<_> = first.lines().collect();
+        let second: Vec<_> = second.lines().collect();
         let same = first
             .iter()
             .zip(&second)
             .take_while(|(first, second)| first == second)
             .count();
         let before = first[same.saturating_sub(STEPS_SHOWN)..same].join("\n");
-        let (seed, first, second) = (plan.settings.seed, first.get(same), second.get(same));
+        let seed = plan.settings.seed;
+        let first = first.get(same);
+        let second = second.get(same);
         bail!("two runs of seed {seed} differ:\n{before}\n{first:?}\n{second:?}")
     }
 }
@@ -113,7 +114,8 @@ pub fn run_all<T>(
     run: impl Fn(&Plan) -> Result<RunResult> + Sync,
     mut take: impl FnMut(Plan, RunResult) -> ControlFlow<T>,
 ) -> Result<Option<T>> {
-    let (plans, run) = (&Mutex::new(plans), &run);
+    let plans = &Mutex::new(plans);
+    let run = &run;
     thread::scope(|scope| {
         let (sender, results) = mpsc::sync_channel(0);
         for processor in 0..thread::available_parallelism().map_or(1, usize::from) {

@@ -196,7 +196,8 @@ impl Scheduler {
 
     /// Adds a thread that can run.
     pub fn create(&mut self, process: ProcessId) -> ThreadId {
-        let (id, state) = (self.threads.len(), State::Ended);
+        let id = self.threads.len();
+        let state = State::Ended;
         self.threads.push(Thread { process, state });
         self.set(id, State::WOKEN);
         self.record(Step::Create(id));

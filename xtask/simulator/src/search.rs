@@ -31,7 +31,8 @@ pub struct Search {
 impl Search {
     /// Runs all plans, also after a failure. Prints a line for each.
     pub fn run(&self, plans: impl Iterator<Item = Plan> + Send) -> Result<()> {
-        let (runner, begun) = (&self.runner, Instant::now());
+        let runner = &self.runner;
+        let begun = Instant::now();
         let plans = plans.take_while(|_| self.time_max.is_none_or(|most| begun.elapsed() < most));
         let run = |plan: &Plan| {
             if self.prints_log {
@@ -43,10 +44,15 @@ impl Search {
                 runner.run(plan)
             }
         };
-        let (mut runs, mut failed, mut first) = (0, 0, None);
-        let (mut time, mut sums) = (Duration::ZERO, BTreeMap::new());
+        let mut runs = 0;
+        let mut failed = 0;
+        let mut first = None;
+        let mut time = Duration::ZERO;
+        let mut sums = BTreeMap::new();
         run_all::<()>(plans, run, |plan, verdict| {
-            let (seed, summary, counts) = (plan.settings.seed, verdict.summary, verdict.counts);
+            let seed = plan.settings.seed;
+            let summary = verdict.summary;
+            let counts = verdict.counts;
             match verdict.failure {
                 None => println!("seed {seed}: {summary}; {}", listed(&counts)),
                 Some(failure) => {
@@ -56,13 +62,15 @@ impl Search {
                     first.get_or_insert((plan, failure));
                 }
             }
-            (runs, time) = (runs + 1, time + summary.time);
+            runs = runs + 1;
+            time = time + summary.time;
             for (what, count) in counts {
                 *sums.entry(what).or_default() += count;
             }
             ControlFlow::Continue(())
         })?;
-        let (hours, took) = (time.as_secs_f64() / 3600.0, begun.elapsed());
+        let hours = time.as_secs_f64() / 3600.0;
+        let took = begun.elapsed();
         println!(
             "\n{hours:.2} simulated hours in {took:.0?}; {}",
             listed(&sums)
@@ -74,7 +82,9 @@ impl Search {
 
     /// Prints the report of a failure, and saves its plan.
     fn explain(&self, mut plan: Plan, mut failure: Failure) -> Result<()> {
-        let (runner, seed, begun) = (&self.runner, plan.settings.seed, Instant::now());
+        let runner = &self.runner;
+        let seed = plan.settings.seed;
+        let begun = Instant::now();
         if self.shrinks && !self.prints_log {
             eprint!(
                 "\nShortening the plan of seed {seed}; its steps: {}",

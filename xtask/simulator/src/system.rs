@@ -153,7 +153,8 @@ pub fn end_after(seconds: u16) {
 /// Keeps this thread, and the threads and programs that it starts, on one of its processors. A change of threads is
 /// several times faster there.
 pub fn use_one_processor(number: usize) -> io::Result<()> {
-    let (all, mut one) = (sched_getaffinity(None)?, CpuSet::new());
+    let all = sched_getaffinity(None)?;
+    let mut one = CpuSet::new();
     let mut allowed = (0..CpuSet::MAX_CPU).filter(|cpu| all.is_set(*cpu));
     one.set(allowed.nth(number).ok_or(io::ErrorKind::NotFound)?);
     // With this policy, a thread that is woken waits until the one that woke it sleeps. A failure costs only time.

@@ -32,12 +32,14 @@ const BEAT: Duration = Duration::from_millis(250);
 /// Does the work of a client, spread over `time`. Faults can make it take longer.
 pub async fn work(cluster: Arc<Cluster>, work: Work, time: Duration) {
     let client = &mut Client::new(cluster.clone(), work.seed.into());
-    let (begun, beats) = (Instant::now(), time.div_duration_f64(BEAT) as u32);
+    let begun = Instant::now();
+    let beats = time.div_duration_f64(BEAT) as u32;
     let mut starts: Vec<_> = (0..work.times)
         .map(|_| begun + BEAT * client.random.random_range(0..=beats))
         .collect();
     starts.sort();
-    let (mut sessions, mut watcher) = (JoinSet::new(), watches::Watcher::new(client));
+    let mut sessions = JoinSet::new();
+    let mut watcher = watches::Watcher::new(client);
     let mut acknowledged = BTreeSet::new();
     for start in starts {
         sleep_until(start).await;

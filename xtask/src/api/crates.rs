@@ -181,7 +181,8 @@ impl<'a> Crates<'a> {
         if above.contains(&parent.key()) {
             return;
         }
-        let (above, (_, inner)) = ([above, &[parent.key()]].concat(), parent.inner());
+        let above = [above, &[parent.key()]].concat();
+        let (_, inner) = parent.inner();
         let mut items: Vec<_> = parent.parts(&inner["items"]).collect();
         items.retain(|item| item.json["visibility"] == "public");
         items.extend(parent.parts(&inner["variants"]));

@@ -126,7 +126,8 @@ impl<'a> Writer<'a> {
         let details = match kind {
             "function" => {
                 let inputs = list(&inner["sig"]["inputs"]).map(|input| show(&input[1]));
-                let (inputs, output) = (join(inputs), show(&inner["sig"]["output"]));
+                let inputs = join(inputs);
+                let output = show(&inner["sig"]["output"]);
                 let mut header = inner["header"].clone();
                 // A function may become `const`.
                 header["is_const"].take();
@@ -184,7 +185,8 @@ impl<'a> Writer<'a> {
     fn implementation(&mut self, block: Item<'a>) {
         let (_, inner) = block.inner();
         let show = |value| self.show(block.home, value).replace(' ', "");
-        let (of, generics) = (show(&inner["trait"]), show(&inner["generics"]));
+        let of = show(&inner["trait"]);
+        let generics = show(&inner["generics"]);
         if !inner["blanket_impl"].is_null()
             || inner["is_negative"] == true
             || UNSTABLE.contains(&&*of)

@@ -70,7 +70,8 @@ impl Modules {
                 None => item,
             };
             let entry = self.0.entry(current.clone()).or_default();
-            (entry.file, entry.owner) = (file.to_owned(), module.to_owned());
+            entry.file = file.to_owned();
+            entry.owner = module.to_owned();
             if let Some(name) = item.strip_prefix("mod ") {
                 let inner = join(&current, name.trim_end_matches([';', '{', ' ']));
                 if item.ends_with('{') {
@@ -136,7 +137,9 @@ impl Modules {
                     }
                     // The root is part of no folder, and all others are parts of it.
                     if !from.is_empty() && !to.is_empty() {
-                        let (from, to, file) = (from.into(), to.into(), file.clone());
+                        let from = from.into();
+                        let to = to.into();
+                        let file = file.clone();
                         arrows.insert(Arrow {
                             folder,
                             from,
@@ -190,7 +193,8 @@ impl Module {
 
 /// A path in `module` as a path from the root of the crate.
 fn absolute(module: &str, path: &str) -> String {
-    let (mut base, mut rest) = (module, path);
+    let mut base = module;
+    let mut rest = path;
     while let Some((first, after)) = rest.split_once("::") {
         match first {
             "crate" => base = "",
@@ -209,7 +213,8 @@ fn expand(prefix: &str, tree: &str, add: &mut impl FnMut(&str)) {
         return add(&format!("{prefix}{tree}"));
     };
     let prefix = format!("{prefix}{head}");
-    let (mut depth, mut start) = (0, 0);
+    let mut depth = 0;
+    let mut start = 0;
     for (at, letter) in group.char_indices() {
         match letter {
             '{' => depth += 1,

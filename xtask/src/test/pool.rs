@@ -84,8 +84,10 @@ impl Pool {
 
     /// Runs all jobs, also after a failure.
     pub fn run(&mut self, jobs: Vec<Job>, at_once: usize) -> Result<()> {
-        let (count, mut waiting) = (jobs.len(), jobs.into_iter());
-        let (mut running, mut shown) = (Vec::new(), Instant::now());
+        let count = jobs.len();
+        let mut waiting = jobs.into_iter();
+        let mut running = Vec::new();
+        let mut shown = Instant::now();
         loop {
             for job in waiting.by_ref().take(at_once - running.len()) {
                 running.push(self.start(job)?);
@@ -99,10 +101,8 @@ impl Pool {
             );
             if shown.elapsed() > PROGRESS_INTERVAL {
                 shown = Instant::now();
-                let (done, seconds) = (
-                    count - waiting.len() - running.len(),
-                    begun.elapsed().as_secs(),
-                );
+                let done = count - waiting.len() - running.len();
+                let seconds = begun.elapsed().as_secs();
                 println!("{done:>4} of {count}; running for {seconds} s: {name}");
             }
             thread::sleep(POLL_INTERVAL);

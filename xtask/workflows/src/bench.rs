@@ -58,7 +58,9 @@ use crate::workspace;
 
 /// Runs the workflow.
 pub fn bench(options: cli::Bench) -> Result<()> {
-    let (what, case, json) = (options.part, options.case, options.json);
+    let what = options.part;
+    let case = options.case;
+    let json = options.json;
     let programs = Programs {
         // The paths must be absolute, because members run in a different working directory.
         server: options.server.map(path::absolute).transpose()?,

@@ -42,7 +42,8 @@ impl Authority {
 
     /// As [`Self::issue`], with this serial number.
     pub fn issue_with_serial(&self, name: &str, serial: u8) -> Result<Certificates> {
-        let (certificates, mut params) = (self.issue(name)?, CertificateParams::default());
+        let certificates = self.issue(name)?;
+        let mut params = CertificateParams::default();
         params.serial_number = Some(vec![serial].into());
         self.replace(&certificates, params)?;
         Ok(certificates)
@@ -61,8 +62,10 @@ impl Authority {
     /// As [`Self::renew`], with a certificate of one year that has about these days left.
     pub fn age(&self, certificates: &Certificates, days: u32) -> Result<()> {
         let now = date_time_ymd(1970, 1, 1) + UNIX_EPOCH.elapsed().unwrap_or_default();
-        let (mut params, day) = (CertificateParams::default(), Duration::from_secs(86_400));
-        (params.not_before, params.not_after) = (now - day * (365 - days), now + day * days);
+        let mut params = CertificateParams::default();
+        let day = Duration::from_secs(86_400);
+        params.not_before = now - day * (365 - days);
+        params.not_after = now + day * days;
         self.replace(certificates, params)
     }
 

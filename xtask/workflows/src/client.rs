@@ -60,7 +60,8 @@ impl CallError {
 
 impl fmt::Display for CallError {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (code, message) = (self.code(), self.status.message());
+        let code = self.code();
+        let message = self.status.message();
         write!(
             out,
             "{} at {}: {code:?}: {message}",

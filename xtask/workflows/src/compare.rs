@@ -119,7 +119,8 @@ struct BothServers {
 
 impl BothServers {
     async fn run(mut self, seed: u64, sequences: u64) -> Result<()> {
-        let (mut random, begun) = (SmallRng::seed_from_u64(seed), Instant::now());
+        let mut random = SmallRng::seed_from_u64(seed);
+        let begun = Instant::now();
         for number in 1..=sequences {
             let sequence = self.sequence(&mut random).await;
             sequence.with_context(|| format!("seed {seed}, sequence {number}"))?;
@@ -134,14 +135,16 @@ impl BothServers {
     }
 
     async fn sequence(&mut self, random: &mut SmallRng) -> Result<()> {
-        let (has_users, mut caller) = (random.random_ratio(1, WITH_USERS), Caller::default());
+        let has_users = random.random_ratio(1, WITH_USERS);
+        let mut caller = Caller::default();
         if has_users {
             self.add_users(random).await?;
         }
         for _ in 0..CALLS {
             let call = match random.random_range(0..12) {
                 0 if has_users => {
-                    let (name, password) = (users::user(random), users::password(random));
+                    let name = users::user(random);
+                    let password = users::password(random);
                     self.log_in(name, password).await?;
                     continue;
                 }
@@ -279,7 +282,8 @@ async fn watched(mut stream: Watching, request: WatchCreateRequest, revision: i6
     loop {
         let response = stream.next().await.map_err(text)?;
         if response.canceled {
-            let (reason, compacted) = (response.cancel_reason, response.compact_revision);
+            let reason = response.cancel_reason;
+            let compacted = response.compact_revision;
             return Err(format!("{events:?}, canceled at {compacted}: {reason}"));
         }
         for event in response.events {

@@ -83,7 +83,8 @@ pub fn crash(seed: u64, short: bool, server: Option<&Path>) -> Result<()> {
 }
 
 fn scenario(cluster: &mut Cluster, etcdctl: Option<&Path>, size: &Size, seed: u64) -> Result<()> {
-    let (begun, endpoints) = (Instant::now(), cluster.endpoints());
+    let begun = Instant::now();
+    let endpoints = cluster.endpoints();
     let clients = block_on(Activity::start(cluster, &endpoints, (WORKERS, PAUSE), seed))?;
     let deadline = begun + LOAD_DURATION_MAX;
     let runtime = tokio::runtime::Handle::current();

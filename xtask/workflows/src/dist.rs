@@ -64,7 +64,8 @@ pub fn dist(options: cli::Dist) -> Result<()> {
     }
     // The modes of the packed files must not depend on the user.
     process::umask(Mode::from_raw_mode(0o022));
-    let (archiver, commit) = (Archiver::new()?, build::commit()?);
+    let archiver = Archiver::new()?;
+    let commit = build::commit()?;
     let make = |sources: &Path, dir: &Path| {
         let build = |one: &Architecture| one.build(sources, &commit, profile.as_deref());
         let built = ARCHITECTURES.iter().map(build);
@@ -95,7 +96,8 @@ pub fn dist(options: cli::Dist) -> Result<()> {
 fn pack(archiver: &Archiver, built: &[PathBuf], dir: &Path) -> Result<String> {
     let own = ARCHITECTURES.iter().position(Architecture::is_own);
     let runnable = &built[own.context("packages can be made on x86-64 and arm64 only")?];
-    let (parts, packages) = (dir.join("parts"), dir.join("packages"));
+    let parts = dir.join("parts");
+    let packages = dir.join("packages");
     for folder in [&parts, &packages] {
         // What an earlier run has left.
         let _ = fs::remove_dir_all(folder);

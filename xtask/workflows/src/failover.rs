@@ -45,10 +45,8 @@ fn measure(server: &Path, members: usize, has_tls: bool, median_max: Duration) -
         "{members} members{}:",
         if has_tls { " with peer TLS" } else { "" }
     );
-    let (mut cluster, files) = (
-        Cluster::new(&vec![server; members], &[])?,
-        crate::tempdir()?,
-    );
+    let mut cluster = Cluster::new(&vec![server; members], &[])?;
+    let files = crate::tempdir()?;
     if has_tls {
         let certificates = Certificates::new(files.path())?;
         for member in &mut cluster.members {

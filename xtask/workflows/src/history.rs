@@ -173,7 +173,8 @@ pub fn verify(
         // The key is not put again before the deletion is acknowledged.
         Change::Delete(key, put_at) => of(key).range(put_at + 1..).next().map(|(at, _)| *at),
     };
-    let (mut found, mut explained) = (Verified::default(), Explained::default());
+    let mut found = Verified::default();
+    let mut explained = Explained::default();
     for attempt in attempts {
         let effects: BTreeSet<Option<i64>> = attempt.changes.iter().map(effect).collect();
         match (effects.first(), attempt.acknowledged) {
@@ -204,7 +205,9 @@ pub fn verify(
 /// Checks a repeated key: every revision has its value, there are no more revisions than attempts, and no acknowledged
 /// one is missing.
 fn expect_history(one: &Repeated, history: &BTreeMap<i64, Option<&[u8]>>) -> Result<()> {
-    let (key, puts, tries) = (&one.key, history.len(), one.tries);
+    let key = &one.key;
+    let puts = history.len();
+    let tries = one.tries;
     if let Some((at, _)) = history
         .iter()
         .find(|(_, value)| **value != Some(one.value.as_bytes()))
@@ -266,7 +269,8 @@ mod tests {
             });
             verify(&events, &attempts.collect::<Vec<_>>(), &[], &[])
         };
-        let (first, last) = ([put("a", "1")], [put("a", "3")]);
+        let first = [put("a", "1")];
+        let last = [put("a", "3")];
         let both = [Change::Delete("a".into(), 2), put("b", "2")];
         let never = [put("c", "4")];
         let found = check(&[
@@ -328,7 +332,8 @@ mod tests {
     #[test]
     fn a_repeated_key_has_its_value_at_every_revision() {
         let mut one = Repeated::new("k".into(), "v".into());
-        (one.tries, one.acknowledged) = (2, vec![7]);
+        one.tries = 2;
+        one.acknowledged = vec![7];
         let history = |puts: &[(i64, &'static str)]| {
             puts.iter()
                 .map(|(at, value)| (*at, Some(value.as_bytes())))

@@ -30,7 +30,8 @@ const TOKEN: &str = "soak";
 /// can be repeated without making its compression look better.
 pub fn objects(server: &Path) -> Result<Vec<Bytes>> {
     const DEPLOYMENTS: usize = 200;
-    let (program, dir) = (obtain()?, workspace::folder("kubernetes/run")?);
+    let program = obtain()?;
+    let dir = workspace::folder("kubernetes/run")?;
     Cluster::new(&[server], &[])?.run(|cluster| {
         let url = &cluster.members[0].client_url;
         let flags = [
@@ -39,7 +40,8 @@ pub fn objects(server: &Path) -> Result<Vec<Bytes>> {
         ];
         let api = ApiServer::start(&program, &dir, &flags)?;
         for number in 0..DEPLOYMENTS {
-            let (name, digest) = (format!("app-{number}"), rand::random::<u128>());
+            let name = format!("app-{number}");
+            let digest = rand::random::<u128>();
             let container = json!({
                 "name": name, "image": format!("example.com/{name}:{digest:x}"), "ports": [{"containerPort": 8000 + number}],
                 "env": [{"name": "TOKEN", "value": format!("{:x}", rand::random::<u128>())}],
@@ -68,9 +70,8 @@ pub struct ApiServer {
 
 impl ApiServer {
     pub fn start(program: &Path, dir: &Path, flags: &[String]) -> Result<ApiServer> {
-        let (port, file) = (free_ports(1)?[0], |name| {
-            dir.join(name).display().to_string()
-        });
+        let port = free_ports(1)?[0];
+        let file = |name| dir.join(name).display().to_string();
         let key = KeyPair::generate()?;
         workspace::write(&dir.join("accounts.key"), key.serialize_pem())?;
         workspace::write(&dir.join("accounts.pub"), key.public_key_pem())?;

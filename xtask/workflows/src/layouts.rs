@@ -100,8 +100,11 @@ impl Setup {
         let dir = workspace::folder(&format!("layouts/{self}").replace(' ', "-"))?;
         let has_tls = matches!(layout, Layout::Kubeadm | Layout::K3s);
         let authority = has_tls.then(|| Authority::new(&dir)).transpose()?;
-        let (mut relays, mut forwards) = (Relays::default(), Relays::default());
-        let (mut peer_ports, mut peer_files, mut endpoints) = (Vec::new(), Vec::new(), Vec::new());
+        let mut relays = Relays::default();
+        let mut forwards = Relays::default();
+        let mut peer_ports = Vec::new();
+        let mut peer_files = Vec::new();
+        let mut endpoints = Vec::new();
         let url = |scheme: &str, port: u16| format!("{scheme}://127.0.0.1:{port}");
         for (at, member) in cluster.members.iter_mut().enumerate() {
             let [client, other, through, peer, metrics, http] = ports()?;
@@ -110,7 +113,8 @@ impl Setup {
             }
             member.log = dir.join(format!("n{at}.log"));
             workspace::write(&member.log, "")?;
-            (member.client_url, member.peer_url) = (url("http", client), url("http", through));
+            member.client_url = url("http", client);
+            member.peer_url = url("http", through);
             relays.add(through, peer)?;
             peer_ports.push(peer);
             let scheme = if has_tls { "https" } else { "http" };
@@ -120,10 +124,8 @@ impl Setup {
             ];
             let mut advertised = member.client_url.clone();
             if let Some(authority) = &authority {
-                let (own, of_peers) = (
-                    authority.issue(&format!("n{at}"))?,
-                    authority.issue(&format!("peer{at}"))?,
-                );
+                let own = authority.issue(&format!("n{at}"))?;
+                let of_peers = authority.issue(&format!("peer{at}"))?;
                 of_peers.give_to(member);
                 peer_files.push(of_peers);
                 advertised = member.secure_url.insert(url("https", other)).clone();

@@ -56,7 +56,9 @@ fn run_cases<C: Sync>(
         .iter()
         .filter(|(name, _)| name.contains(text))
         .collect();
-    let (next, passed, runtime) = (AtomicUsize::new(0), AtomicUsize::new(0), Handle::current());
+    let next = AtomicUsize::new(0);
+    let passed = AtomicUsize::new(0);
+    let runtime = Handle::current();
     let work = || {
         let _entered = runtime.enter();
         while let Some((name, case)) = cases.get(next.fetch_add(1, Ordering::Relaxed)) {

@@ -92,7 +92,10 @@ impl Link {
         {
             return;
         }
-        let (from, through, to, groups) = (self.from, self.through, self.to, cut.clone());
+        let from = self.from;
+        let through = self.through;
+        let to = self.to;
+        let groups = cut.clone();
         let allows =
             move |cut: &Cut| cut.ports.contains(&to) && has_dialed(&cut.processes, from, through);
         // The lookup reads all sockets. Repeated, or on the runtime, it would delay the other connections.
@@ -145,7 +148,8 @@ mod tests {
         for (spares_port, spares_dialer) in [(true, true), (true, false), (false, true)] {
             let member = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let to = member.local_addr().unwrap().port();
-            let (through, mut relays) = (free_ports(1).unwrap()[0], Relays::default());
+            let through = free_ports(1).unwrap()[0];
+            let mut relays = Relays::default();
             relays.add(through, to).unwrap();
             let mut dialer = TcpStream::connect(("127.0.0.1", through)).await.unwrap();
             let (mut accepted, _) = member.accept().await.unwrap();

@@ -66,7 +66,8 @@ const STEADY: usize = 1;
 
 /// Runs the workflow.
 pub fn soak(options: cli::Soak) -> Result<()> {
-    let (part, seed) = (options.part, options.seed.unwrap_or_else(crate::new_seed));
+    let part = options.part;
+    let seed = options.seed.unwrap_or_else(crate::new_seed);
     let server = workspace::build_server()?;
     match part {
         None | Some(SoakPart::Ours | SoakPart::Mixed) => {}
@@ -102,9 +103,11 @@ fn add_flags(member: &mut Member, flags: &[&str]) {
 }
 
 fn run(cluster: &mut Cluster, ours: usize, time: Duration, seed: u64) -> Result<()> {
-    let (mut load, begun) = (Load::start(&cluster.endpoints())?, Instant::now());
+    let mut load = Load::start(&cluster.endpoints())?;
+    let begun = Instant::now();
     let victims: Vec<usize> = (0..ours).filter(|at| *at != STEADY).collect();
-    let (random, mut samples) = (&mut StdRng::seed_from_u64(seed), Vec::new());
+    let random = &mut StdRng::seed_from_u64(seed);
+    let mut samples = Vec::new();
     for part in 1..=PARTS {
         while begun.elapsed() < time * part / PARTS {
             sleep(SAMPLE_INTERVAL);
@@ -125,7 +128,8 @@ fn run(cluster: &mut Cluster, ours: usize, time: Duration, seed: u64) -> Result<
         .enumerate()
     {
         let peak = |samples: &[[f64; 3]]| samples.iter().map(|all| all[place]).fold(0.0, f64::max);
-        let (first, second) = (peak(first), peak(second));
+        let first = peak(first);
+        let second = peak(second);
         println!("most {name}: {first} in the first half, {second} in the second");
         if second > GROWTH_MAX * first {
             bail!("the {name} of a member keep growing");

@@ -29,9 +29,11 @@ const CATCH_UP_DEADLINE: Duration = Duration::from_secs(60);
 
 /// Puts different keys at one member, several at a time.
 pub fn put_many(endpoint: &str, prefix: &str, count: usize) -> Result<()> {
-    let (clients, prefix) = (vec![Client::lazy(endpoint)?; WORKERS], prefix.to_string());
+    let clients = vec![Client::lazy(endpoint)?; WORKERS];
+    let prefix = prefix.to_string();
     block_on(spread(clients, 0..count, move |client, at| {
-        let (key, value) = (format!("{prefix}/{at}"), format!("value {at}"));
+        let key = format!("{prefix}/{at}");
+        let value = format!("value {at}");
         async move { client.put(key, value).await.map(drop) }
     }))
 }
@@ -79,7 +81,8 @@ pub fn first_hash(cluster: &Cluster) -> Result<HashKv> {
 
 /// A cluster of one member, not started, whose directory `tool` has restored from a snapshot file.
 pub fn restore(server: &Path, tool: &Path, file: &Path, flags: &[&str]) -> Result<Cluster> {
-    let (cluster, mut tool) = (Cluster::new(&[server], &[])?, workspace::program(tool));
+    let cluster = Cluster::new(&[server], &[])?;
+    let mut tool = workspace::program(tool);
     let member = &cluster.members[0];
     tool.args(["snapshot", "restore"]).arg(file).args(flags);
     workspace::output_of(tool.args([

@@ -26,8 +26,11 @@ pub fn suites(options: cli::Suites) -> Result<()> {
     if workspace::or_skip(binary::check_prerequisites())?.is_none() {
         return Ok(());
     }
-    let (with_go, with_tools, sample) = (options.go, options.tools, options.sample);
-    let (wanted, filter) = (options.release, options.test);
+    let with_go = options.go;
+    let with_tools = options.tools;
+    let sample = options.sample;
+    let wanted = options.release;
+    let filter = options.test;
     let given = options.server.as_deref();
     let mut releases = SUITE_RELEASES.into_iter();
     let (release, before) = releases

@@ -62,9 +62,11 @@ pub async fn spread<I: Send, F: Future<Output = Result<()>> + Send>(
     items: impl Iterator<Item = I> + Clone + Send + 'static,
     work: impl Fn(Client, I) -> F + Clone + Send + 'static,
 ) -> Result<()> {
-    let (count, mut workers) = (clients.len(), Workers::default());
+    let count = clients.len();
+    let mut workers = Workers::default();
     for (first, client) in clients.into_iter().enumerate() {
-        let (own, work) = (items.clone().skip(first).step_by(count), work.clone());
+        let own = items.clone().skip(first).step_by(count);
+        let work = work.clone();
         workers.spawn(async move {
             for item in own {
                 work(client.clone(), item).await?;

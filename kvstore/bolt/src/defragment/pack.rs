@@ -86,7 +86,8 @@ impl Waste {
                     });
                     self.gain += pages - packed;
                 }
-                (next, read) = (branch.key_at(first + leaves), read + pages);
+                next = branch.key_at(first + leaves);
+                read = read + pages;
             }
             self.bucket += usize::from(next.is_none());
             self.from = next.unwrap_or_default();
@@ -153,12 +154,16 @@ fn measure(
     branch: &Page,
     first: usize,
 ) -> Result<(usize, u64, u64), BoltError> {
-    let (mut packer, page_size) = (Packer::new(file.page_size, true), file.page_size);
-    let (mut place, mut pages, mut packed) = (first, 0, 0);
+    let mut packer = Packer::new(file.page_size, true);
+    let page_size = file.page_size;
+    let mut place = first;
+    let mut pages = 0;
+    let mut packed = 0;
     while place < branch.len() && pages < STRETCH_PAGES {
         let places = place..branch.len();
         for leaf in file.load_children(branch, places, AHEAD_PAGES, state.high_water)? {
-            (place, pages) = (place + 1, pages + leaf.pages(page_size));
+            place = place + 1;
+            pages = pages + leaf.pages(page_size);
             let full = leaf
                 .elements()
                 .filter_map(|row| packer.push(row, |_, _| true));
@@ -188,7 +193,8 @@ impl LowestBranch {
         let Root::Tree(root) = root else {
             return Ok(None);
         };
-        let (mut page, mut next) = (file.page(*root, state.high_water)?, None);
+        let mut page = file.page(*root, state.high_water)?;
+        let mut next = None;
         while !page.is_leaf {
             let place = page.child_of(key);
             let child = file.page(page.child(place), state.high_water)?;

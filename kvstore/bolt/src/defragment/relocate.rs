@@ -43,7 +43,9 @@ pub(super) fn relocate(
     pages: &mut Range<u64>,
     blocked: Blocked,
 ) -> Result<Option<State>, BoltError> {
-    let (mut moves, mut moves_list, mut read) = (Moves::default(), false, 0);
+    let mut moves = Moves::default();
+    let mut moves_list = false;
+    let mut read = 0;
     while read < STEP_PAGES && moves.targets.len() < MOVES_MAX {
         pages.start = txn.space().next_start(pages.start).unwrap_or(pages.end);
         let number = pages.start;
@@ -53,7 +55,8 @@ pub(super) fn relocate(
         }
         let page = txn.read(number)?;
         let length = page.pages(txn.page_size());
-        let (place, is_of_list) = (txn.space().place_for(length), txn.is_of_list(number));
+        let place = txn.space().place_for(length);
+        let is_of_list = txn.is_of_list(number);
         let is_moved = match blocked {
             _ if place < number => true,
             Blocked::Skip => false,
@@ -64,7 +67,8 @@ pub(super) fn relocate(
             }
             Blocked::Evacuate(_) | Blocked::Stop => break,
         };
-        (pages.start, read) = (number + length, read + length);
+        pages.start = number + length;
+        read = read + length;
         if is_moved && is_of_list {
             moves_list = true;
         } else if is_moved {

@@ -45,7 +45,8 @@ impl Overlay {
         scratch: Box<dyn Disk>,
     ) -> io::Result<Overlay> {
         let used = (0..free.high_water()).rfind(|page| !free.is_free(*page));
-        let (pages, block_bytes) = (used.map_or(0, |last| last + 1), file.page_size);
+        let pages = used.map_or(0, |last| last + 1);
+        let block_bytes = file.page_size;
         // Never read the old meta pages, which may be on bad sectors.
         free.release(0, free.high_water().min(2));
         let overlay = Overlay {
@@ -61,9 +62,11 @@ impl Overlay {
     /// Splits `len` bytes at offset `at` on block boundaries. Yields the block, the offset within it, and the buffer
     /// range.
     fn pieces(&self, at: u64, len: usize) -> impl Iterator<Item = (u64, u64, Range<usize>)> {
-        let (size, mut done) = (self.block_bytes as u64, 0);
+        let size = self.block_bytes as u64;
+        let mut done = 0;
         std::iter::from_fn(move || {
-            let (block, within) = ((at + done as u64) / size, (at + done as u64) % size);
+            let block = (at + done as u64) / size;
+            let within = (at + done as u64) % size;
             let place = done..len.min(done + (size - within) as usize);
             done = place.end;
             (!place.is_empty()).then_some((block, within, place))

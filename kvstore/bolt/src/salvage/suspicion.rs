@@ -31,7 +31,8 @@ pub(super) enum Trust {
 
 /// Assesses a page that parsed successfully.
 pub(super) fn judge(page: &Page, page_size: usize) -> Trust {
-    let (rows, bytes) = (page.image(), page.as_ref());
+    let rows = page.image();
+    let bytes = page.as_ref();
     let padding = &bytes[rows.len()..];
     let trailer = padding.len().checked_sub(TRAILER);
     if trailer.is_some_and(|at| u32_at(padding, at) == Some(MARKER)) {
@@ -53,7 +54,9 @@ pub(super) fn judge(page: &Page, page_size: usize) -> Trust {
 }
 
 fn begins_with_header(page: &[u8]) -> bool {
-    let (number, kind, overflow) = (u64_at(page, 0), u16_at(page, 8), u32_at(page, 12));
+    let number = u64_at(page, 0);
+    let kind = u16_at(page, 8);
+    let overflow = u32_at(page, 12);
     number.is_some_and(|number| number >> 32 == 0)
         && kind.is_some_and(|kind| [BRANCH, LEAF, META_PAGE, FREELIST].contains(&kind))
         && overflow.is_some_and(|pages| pages >> 20 == 0)

@@ -174,7 +174,8 @@ fn files_of_go_can_be_continued() {
             .iter_mut()
             .find(|(name, _)| name == b"key")
             .unwrap();
-        let (key, value) = ((1u32 << 31).to_be_bytes().to_vec(), vec![0; 3000]);
+        let key = (1u32 << 31).to_be_bytes().to_vec();
+        let value = vec![0; 3000];
         keys.1.push((key, value));
         assert_eq!(read_all(&disk.content()).unwrap(), expected);
         let txid = |content| open(content).unwrap().state().txid;
@@ -231,7 +232,8 @@ fn a_file_is_open_once_and_appears_whole() {
 fn single_flipped_bits_are_found_or_harmless() {
     let (disk, database) = on(Vec::new());
     put(&database, (0..500).map(|key| (key, 100)));
-    let (content, expected) = (disk.content(), rows(&database.view()));
+    let content = disk.content();
+    let expected = rows(&database.view());
     let mut found = 0;
     for at in (8192..database.size() as usize).step_by(97) {
         let mut flipped = content.clone();

@@ -31,7 +31,8 @@ fn no_lost_sector_or_page_passes_an_opening_or_an_image() {
     let mut found = 0;
     for len in [512, 4096] {
         for at in (2 * 4096..image.len()).step_by(len) {
-            let (sound, zeros) = (&image[at..at + len], vec![0; len]);
+            let sound = &image[at..at + len];
+            let zeros = vec![0; len];
             if sound == zeros {
                 continue;
             }
@@ -56,7 +57,8 @@ fn an_older_page_with_a_valid_checksum_is_not_sent() {
         panic!("the bucket is too large to be inline");
     };
     let number = database.file.load(root, u64::MAX).unwrap().child(0);
-    let (mut node, mut page) = (node::Node::default(), Vec::new());
+    let mut node = node::Node::default();
+    let mut page = Vec::new();
     node.push(node::Element {
         key: b"older",
         value: b"row",

@@ -44,7 +44,8 @@ impl Disk for ColdDisk {
     }
 
     fn read(&self, at: u64, buffer: &mut [u8]) -> io::Result<()> {
-        let (mut traffic, pages) = (self.traffic.lock(), pages(at, buffer.len() as u64));
+        let mut traffic = self.traffic.lock();
+        let pages = pages(at, buffer.len() as u64);
         if self.unreadable.is_some_and(|page| pages.contains(&page)) {
             return Err(io::Error::other("bad sector"));
         }
@@ -85,7 +86,8 @@ fn open_cold(
     bucket: &[u8],
     unreadable: Option<u64>,
 ) -> Result<(Rows, Traffic), BoltError> {
-    let (traffic, mut rows) = (Arc::<Mutex<Traffic>>::default(), Vec::new());
+    let traffic = Arc::<Mutex<Traffic>>::default();
+    let mut rows = Vec::new();
     let disk = ColdDisk {
         file: MemoryDisk::new(content.to_vec()),
         unreadable,
@@ -113,8 +115,10 @@ fn every_row_of_the_chosen_bucket_is_visited_in_order() {
 #[test]
 fn an_aged_file_is_read_once_and_ahead_of_time() {
     for (lengths, count) in [(1200..1201, 12_000), (0..30_000, 1000)] {
-        let (database, mut random) = (empty(), SmallRng::seed_from_u64(1));
-        let (mut live, mut next) = (Vec::new(), 0);
+        let database = empty();
+        let mut random = SmallRng::seed_from_u64(1);
+        let mut live = Vec::new();
+        let mut next = 0;
         for _ in 0..8 {
             let new = next..next + count - live.len() as u32;
             next = new.end;
@@ -127,7 +131,8 @@ fn an_aged_file_is_read_once_and_ahead_of_time() {
         }
         let (visited, traffic) = open_cold(&image_of(&database.view()), b"key", None).unwrap();
         assert!(visited == rows(&database.view()));
-        let (read, size) = (traffic.bytes, database.size());
+        let read = traffic.bytes;
+        let size = database.size();
         assert!(read <= size * 102 / 100, "{read} of {size}");
         assert!(traffic.waits <= 16, "{}", traffic.waits);
         assert!(traffic.prefetched_max as u64 * PAGE <= 11 << 20);

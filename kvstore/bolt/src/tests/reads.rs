@@ -116,7 +116,8 @@ fn list(view: &FileView, wanted: &[(u32, usize)]) -> Result<(), BoltError> {
 
 /// Scans the range that holds only this row, and checks its value.
 fn scan_one(view: &FileView, row: (u32, usize)) -> Result<(), BoltError> {
-    let (from, to) = (row.0.to_be_bytes(), (row.0 + 1).to_be_bytes());
+    let from = row.0.to_be_bytes();
+    let to = (row.0 + 1).to_be_bytes();
     let mut found = Vec::new();
     let range = (Bound::Included(&from[..]), Bound::Excluded(&to[..]));
     view.scan(b"key", range, &mut |key, value| {
@@ -173,7 +174,9 @@ fn file_of_bbolt(all: &[(u32, usize)], leaf_rows: usize) -> Vec<u8> {
         for rows in all.chunks(leaf_rows) {
             let mut leaf = Node::default();
             for row in rows {
-                let (key, value, kind) = (&row.0.to_be_bytes(), &value_of(*row), Kind::Row);
+                let key = &row.0.to_be_bytes();
+                let value = &value_of(*row);
+                let kind = Kind::Row;
                 leaf.push(Element { key, value, kind });
             }
             branch.push(Element {
@@ -313,7 +316,8 @@ fn an_outline_does_not_outlive_its_leaf() {
 fn a_prefetch_covers_the_leaves_of_its_keys_without_waiting_for_them() {
     let (disk, database) = CountingDisk::open(Vec::new());
     put(&database, (0..20_000).map(|key| (key, SMALL)));
-    let (view, wanted) = (database.view(), (0..20_000).step_by(200));
+    let view = database.view();
+    let wanted = (0..20_000).step_by(200);
     let keys: Vec<_> = wanted.clone().map(u32::to_be_bytes).collect();
     let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
     let cost = disk.cost(|| view.prefetch(b"key", &keys).unwrap());

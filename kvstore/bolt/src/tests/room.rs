@@ -62,7 +62,8 @@ fn a_defragmentation_erases_deleted_rows_beside_writes() {
 fn a_defragmentation_beside_writes_of_any_mix_keeps_all_rows() {
     for seed in 0..12 {
         let mut random = SmallRng::seed_from_u64(seed);
-        let (mix, (disk, database)) = (Mix::draw(&mut random), wasteful(&mut random));
+        let mix = Mix::draw(&mut random);
+        let (disk, database) = wasteful(&mut random);
         let mut expected = BTreeMap::from_iter(rows(&database.view()));
         let mut progress = Defragmentation::patient().below(database.size());
         while !database.defragment(&mut progress).unwrap() {
@@ -116,9 +117,11 @@ fn a_defragmentation_stays_below_its_limit_beside_a_view() {
     for seed in 0..24 {
         let mut random = SmallRng::seed_from_u64(seed);
         let (_, database) = wasteful(&mut random);
-        let (size, expected) = (database.size(), rows(&database.view()));
+        let size = database.size();
+        let expected = rows(&database.view());
         let limit = size + size / 10;
-        let (mut progress, mut view) = (Defragmentation::patient().below(limit), None);
+        let mut progress = Defragmentation::patient().below(limit);
+        let mut view = None;
         for step in 0.. {
             if step == seed % 6 {
                 view = Some(database.view());
@@ -167,7 +170,8 @@ fn deletes_are_refused_if_they_need_the_room_below_the_limit() {
     };
     assert_eq!(thin_out(0..2000), Fit::TooLarge);
     assert_eq!(rows(&database.view()).len(), 20_000);
-    let (mut view, mut has_waited) = (Some(database.view()), false);
+    let mut view = Some(database.view());
+    let mut has_waited = false;
     for from in (0..2000).step_by(10) {
         if thin_out(from..from + 10) == Fit::Held {
             has_waited = view.take().is_some();

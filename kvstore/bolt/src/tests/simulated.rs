@@ -75,7 +75,8 @@ impl SimulatedDisk {
     /// From now on, every other sync does nothing, beginning with the next.
     pub(super) fn skip_every_other_sync(&self) {
         let mut state = self.lock();
-        (state.skips_syncs, state.syncs) = (true, 0);
+        state.skips_syncs = true;
+        state.syncs = 0;
     }
 
     /// Simulates the kill of the process: the next process sees all writes, but a power loss may still undo those that

@@ -20,12 +20,17 @@ const LOADED: usize = 6 << 20;
 /// Bytes of the leaves that bbolt makes of values in a defragmentation by etcd: two rows in each, and more up to nine
 /// tenths of a page.
 fn bytes_of_bbolt(lengths: impl Iterator<Item = usize>) -> u64 {
-    let (mut pages, mut rows, mut bytes) = (0, 0, PAGE_HEADER);
+    let mut pages = 0;
+    let mut rows = 0;
+    let mut bytes = PAGE_HEADER;
     for row in lengths.map(|length| ELEMENT + KEY + length) {
         if rows >= 2 && bytes + row > PAGE * 9 / 10 {
-            (pages, rows, bytes) = (pages + bytes.div_ceil(PAGE), 0, PAGE_HEADER);
+            pages = pages + bytes.div_ceil(PAGE);
+            rows = 0;
+            bytes = PAGE_HEADER;
         }
-        (rows, bytes) = (rows + 1, bytes + row);
+        rows = rows + 1;
+        bytes = bytes + row;
     }
     ((pages + bytes.div_ceil(PAGE)) * PAGE) as u64
 }
@@ -38,11 +43,14 @@ fn assert_near_bbolt(bytes: u64, lengths: impl Iterator<Item = usize>, what: &st
 
 /// Defragments, and checks the invariants.
 fn defragment(database: &Database, mut progress: Defragmentation, what: &str) -> u64 {
-    let (size, expected) = (database.size(), rows(&database.view()));
-    let (mut in_use, mut peak) = (database.size_in_use(), size);
+    let size = database.size();
+    let expected = rows(&database.view());
+    let mut in_use = database.size_in_use();
+    let mut peak = size;
     while !database.defragment(&mut progress).unwrap() {
         assert!(database.size_in_use() <= in_use, "{what}: {progress:?}");
-        (in_use, peak) = (database.size_in_use(), peak.max(database.size()));
+        in_use = database.size_in_use();
+        peak = peak.max(database.size());
     }
     assert!(
         database.size() <= size,
@@ -64,9 +72,11 @@ fn any_mix_is_stored_and_defragmented_as_tightly_as_by_bbolt() {
     let seeds = std::env::var("SEEDS").map_or(30, |seeds| seeds.parse().unwrap());
     for seed in 0..seeds {
         let mut random = SmallRng::seed_from_u64(seed);
-        let (mix, (disk, database)) = (Mix::draw(&mut random), CountingDisk::open(Vec::new()));
+        let mix = Mix::draw(&mut random);
+        let (disk, database) = CountingDisk::open(Vec::new());
         let what = format!("seed {seed}, {mix:?}");
-        let (mut all, mut bytes) = (Vec::new(), 0);
+        let mut all = Vec::new();
+        let mut bytes = 0;
         while bytes < LOADED && all.len() < 20_000 {
             let length = mix.length(&mut random);
             all.push((all.len() as u32, length));
@@ -129,7 +139,8 @@ fn rows_that_each_have_a_leaf_are_packed_in_a_full_file() {
 
 #[test]
 fn scattered_deletes_do_not_leave_a_page_for_each_row() {
-    let (database, mut random) = (empty(), SmallRng::seed_from_u64(1));
+    let database = empty();
+    let mut random = SmallRng::seed_from_u64(1);
     let mut live: Vec<u32> = (0..3000).collect();
     put(&database, live.iter().map(|key| (*key, 1250)));
     while live.len() > 1000 {
@@ -141,7 +152,8 @@ fn scattered_deletes_do_not_leave_a_page_for_each_row() {
 #[test]
 fn defragmentation_packs_densely_and_deletes_do_not_undo_it() {
     // Four of these rows fit into one page, and eighteen into four pages.
-    let (database, dense) = (empty(), 800 * PAGE as u64);
+    let database = empty();
+    let dense = 800 * PAGE as u64;
     put(&database, (0..3600).map(|key| (key, 880)));
     assert!(database.size_in_use() > dense * 110 / 100);
     // This leaves 64 pages to work with, as many as a full file gets under a quota of 25 MiB or more.
@@ -158,7 +170,8 @@ fn a_lone_row_is_not_joined_with_a_huge_sibling() {
     for lengths in [[1500, 1500, 1 << 20], [1 << 20, 1500, 1500]] {
         let database = empty();
         put(&database, (0..).zip(lengths));
-        let (size, mut expected) = (database.size(), rows(&database.view()));
+        let size = database.size();
+        let mut expected = rows(&database.view());
         delete(&database, [1]);
         expected.remove(1);
         assert!(database.size() <= size + 3 * PAGE as u64, "{lengths:?}");

@@ -28,7 +28,8 @@ fn assert_reads(view: &FileView, expected: &Rows, random: &mut SmallRng) {
 
     let first = random.random_range(0..expected.len());
     let last = random.random_range(first..expected.len());
-    let ((from, value), (to, _)) = (&expected[first], &expected[last]);
+    let (from, value) = &expected[first];
+    let (to, _) = &expected[last];
     let mut found = Rows::new();
     let range = (Bound::Included(&from[..]), Bound::Included(&to[..]));
     let scanned = view.scan(b"key", range, &mut |key, value| {

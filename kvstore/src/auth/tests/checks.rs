@@ -211,7 +211,8 @@ fn permissions_follow_every_change_and_a_clone_does_not() {
     let mut bench = Bench::enabled();
     let before = bench.auth.clone();
     let may = |auth: &AuthStore| {
-        let (b, one) = (Bytes::from_static(b"b"), Bytes::new());
+        let b = Bytes::from_static(b"b");
+        let one = Bytes::new();
         let user = identity("u", auth.revision());
         auth.check_range(&user, Access::Read, &b, &one).is_ok()
     };

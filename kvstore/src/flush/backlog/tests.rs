@@ -73,7 +73,8 @@ fn the_thread_stops_once_nothing_is_pending() {
 
 #[test]
 fn a_defragmentation_runs_while_no_commit_is_due() {
-    let (backlog, now) = (with_a_change(), Instant::now());
+    let backlog = with_a_change();
+    let now = Instant::now();
     let mut state = backlog.state.lock();
     state.defragmenting.push(Box::new(|_| {}));
     assert_eq!(state.decide(now, now, false), Action::Defragment);

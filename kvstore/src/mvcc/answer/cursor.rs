@@ -149,7 +149,9 @@ impl Cursor {
             ..Batch::default()
         };
         let needs_generation = needs_generation(request);
-        let (mut incomplete, mut visited, mut resume) = (Vec::new(), 0, None);
+        let mut incomplete = Vec::new();
+        let mut visited = 0;
+        let mut resume = None;
         let index = view.index();
         index.scan_heads(self.interval(), self.end, |key, head| {
             if batch.work >= work || batch.found.len() == self.wanted {
@@ -167,7 +169,8 @@ impl Cursor {
             if needs_row {
                 incomplete.push(batch.found.len());
             }
-            let (bytes, key_begin) = (head.shape.bytes, batch.keys.len());
+            let bytes = head.shape.bytes;
+            let key_begin = batch.keys.len();
             if request.keys_only {
                 let parts = key.parts().into_iter();
                 parts.for_each(|part| batch.keys.extend_from_slice(part));

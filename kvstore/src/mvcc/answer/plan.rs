@@ -180,7 +180,8 @@ impl<'p> Planner<'p> {
 
     fn in_key_order(&mut self, read: &Read, field: u8) -> Result<Records, ApplyError> {
         let mut cursor = Cursor::new(read, limit(&read.request).unwrap_or(usize::MAX));
-        let (mut returned, mut bytes) = (0, 0);
+        let mut returned = 0;
+        let mut bytes = 0;
         let mut kept = read.request.keys_only.then(Vec::new);
         while !cursor.is_done() {
             let batch = cursor.next(self.view, BATCH_WORK)?;

@@ -43,14 +43,16 @@ pub(super) fn write_rows(
     to: &mut Vec<u8>,
     read: impl FnOnce(&mut VisitPut<'_>) -> Result<(), ApplyError>,
 ) -> Result<(), ApplyError> {
-    let (mut begins, mut end) = (Vec::with_capacity(rows.len()), to.len());
+    let mut begins = Vec::with_capacity(rows.len());
+    let mut end = to.len();
     for row in rows {
         begins.push(end);
         end += field_len(row.len());
     }
     to.reserve(end - to.len());
     read(&mut |place, found| {
-        let (row, found) = (rows[place], found.as_slice());
+        let row = rows[place];
+        let found = found.as_slice();
         if found.len() != row.len() {
             let revision = row.revision();
             let text = format!("row {revision} has another length than the index says");

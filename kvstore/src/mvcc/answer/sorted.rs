@@ -74,11 +74,17 @@ pub(super) fn need(view: &ReadView<'_>, read: &Read) -> Result<SortMemory, Apply
         return Ok(SortMemory::default());
     };
     let interval = KeyInterval::new(&request.key, &request.range_end);
-    let (mut keys, mut key_bytes, mut longest, mut row_bytes) = (0_usize, 0, 0, 0);
-    let (candidates, mut outcome) = (fetch_limit(request), Ok(()));
+    let mut keys = 0_usize;
+    let mut key_bytes = 0;
+    let mut longest = 0;
+    let mut row_bytes = 0;
+    let candidates = fetch_limit(request);
+    let mut outcome = Ok(());
     view.index().scan_heads(interval, read.end, |key, head| {
         let len = key.parts().iter().map(|part| part.len()).sum();
-        (keys, key_bytes, longest) = (keys + 1, key_bytes + len, longest.max(len));
+        keys = keys + 1;
+        key_bytes = key_bytes + len;
+        longest = longest.max(len);
         row_bytes += head.shape.bytes as usize;
         if keys.is_multiple_of(BATCH_RECORDS) {
             outcome = view.cancellation().advance(BATCH_RECORDS * KEY_BYTES);
@@ -113,9 +119,11 @@ pub(super) fn sort(
     field: u8,
 ) -> Result<Sorted, ApplyError> {
     let request = &read.request;
-    let (limit, records_max) = (limit(request).unwrap_or(usize::MAX), records_max(request));
+    let limit = limit(request).unwrap_or(usize::MAX);
+    let records_max = records_max(request);
     let mut cursor = Cursor::new(read, fetch_limit(request));
-    let (mut records, mut seen) = (Vec::new(), 0_usize);
+    let mut records = Vec::new();
+    let mut seen = 0_usize;
     while !cursor.is_done() {
         let batch = cursor.next(view, BATCH_WORK)?;
         for found in &batch.found {
@@ -130,7 +138,8 @@ pub(super) fn sort(
                 head.reserve_exact(batch.sent_len(found));
                 batch.write_head(field, found, &mut head);
             }
-            let (row, head) = (found.row, head.into());
+            let row = found.row;
+            let head = head.into();
             records.push(Ranked { rank, row, head });
             seen += 1;
         }

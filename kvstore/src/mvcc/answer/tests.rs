@@ -82,7 +82,8 @@ impl Member {
         };
         disturb(self);
         let mut answer = self.store.reader().answer(deferred).unwrap();
-        let (length, mut sent) = (answer.bytes_left(), Vec::new());
+        let length = answer.bytes_left();
+        let mut sent = Vec::new();
         while answer.bytes_left() > 0 {
             disturb(self);
             let before = sent.len();
@@ -271,7 +272,8 @@ proptest! {
         is_awaited in any::<bool>(),
         entries in vec((request(), piece_size(), later()), 8),
     ) {
-        let (mut whole, mut deferring) = (Member::after(&history), Member::after(&history));
+        let mut whole = Member::after(&history);
+        let mut deferring = Member::after(&history);
         deferring.store.defer_reads(move |_| is_awaited);
         for (request, size, later) in &entries {
             let expected = whole.apply(request).map(|response| whole.encoded(response, 0, &[]));
@@ -291,13 +293,11 @@ fn an_answer_fails_as_compacted_once_a_compaction_has_stopped_waiting_for_it() {
     let put = Request::RequestPut(request::put("k", ""));
     for sort_order in [0, 2] {
         let mut member = Member::after(&[Step::Write(put.clone(), 1)]);
-        let (reader, request) = (
-            member.store.reader(),
-            RangeRequest {
-                sort_order,
-                ..request::get("k")
-            },
-        );
+        let reader = member.store.reader();
+        let request = RangeRequest {
+            sort_order,
+            ..request::get("k")
+        };
         let deferred = reader.defer_range(&request).unwrap();
         let mut answer: Answer = reader.answer(&deferred).unwrap();
         member.apply(&put).unwrap();

@@ -204,7 +204,8 @@ fn run(index: &mut Index, model: &mut Model, step: &Step) {
         }
         Step::PutMany(prefix, count, apart) => {
             for sub in 0..*count {
-                let (key, at) = (name(prefix, sub * apart), Revision::new(main, sub));
+                let key = name(prefix, sub * apart);
+                let at = Revision::new(main, sub);
                 let put = index.put(&key, at, |generation| shape(at, generation, false));
                 assert_eq!(put, model.put(&key, at, false));
             }
@@ -225,7 +226,8 @@ fn run(index: &mut Index, model: &mut Model, step: &Step) {
                 return;
             }
             assert!(index.raise_floor(at));
-            let (mut dropped, mut resume) = (Vec::new(), None);
+            let mut dropped = Vec::new();
+            let mut resume = None;
             loop {
                 let before = dropped.len();
                 resume = index.compact(at, resume, *limit, &mut dropped);
@@ -288,13 +290,15 @@ fn keys_that_are_gone_leave_nothing() {
         tree.put(&key.to_be_bytes(), Revision::new(2, key), any_row);
     }
     assert!(tree.shelves.len() > 1);
-    let (mut deleted, mut resume) = (Vec::new(), Some(Box::default()));
+    let mut deleted = Vec::new();
+    let mut resume = Some(Box::default());
     while let Some(key) = resume {
         let bounds = (Bound::Included(&*key), Bound::Unbounded);
         resume = tree.delete(bounds, Revision::new(3, 0), &mut deleted);
     }
     assert_eq!((deleted.len(), tree.alive()), (count as usize, 0));
-    let (mut dropped, mut resume) = (Vec::new(), Some(Box::default()));
+    let mut dropped = Vec::new();
+    let mut resume = Some(Box::default());
     while resume.is_some() {
         resume = tree.compact(4, resume, usize::MAX, &mut dropped);
     }

@@ -120,7 +120,8 @@ impl<'h> Compacted<'h> {
             _ => &[],
         };
         for compare in compares {
-            let (key, one) = (&compare.key, KeyInterval::One(&compare.key));
+            let key = &compare.key;
+            let one = KeyInterval::One(&compare.key);
             let has_changed = !compare.range_end.is_empty()
                 || self.written.contains(key)
                 || (steps.may_expire_after(key, step.index)

@@ -182,7 +182,8 @@ impl Steps {
     }
 
     fn judge(&mut self) {
-        let (reader, auth) = (self.reader.clone(), self.reader.auth());
+        let reader = self.reader.clone();
+        let auth = self.reader.auth();
         let disables = |step: &Step| matches!(step.request, Request::AuthDisable(_));
         let had_auth = auth.enabled() || self.applied().iter().any(disables);
         let last_of_auth = self.last_of_auth().filter(|_| had_auth);
@@ -191,7 +192,8 @@ impl Steps {
         });
         let steady = last_of_auth.into_iter().chain(last_of_alarms);
         let steady = steady.map(|step| step.index).max();
-        let (mut raised, rows) = (Alarms::default(), &mut Batch::default());
+        let mut raised = Alarms::default();
+        let rows = &mut Batch::default();
         for step in &mut self.all[..self.applied] {
             if let Request::Alarm(alarm) = &step.request {
                 match alarm.action() {

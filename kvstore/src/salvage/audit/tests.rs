@@ -128,7 +128,8 @@ fn request(random: &mut SmallRng, revision: i64, has_gates: bool) -> Request {
 
 #[test]
 fn a_true_state_has_no_mismatch_after_a_write() {
-    let (mut audits, mut doubts) = (0, 0);
+    let mut audits = 0;
+    let mut doubts = 0;
     for seed in 0..24 {
         let random = &mut SmallRng::seed_from_u64(seed);
         let root = Request::AuthUserAdd(AuthUserAddRequest {
@@ -136,7 +137,8 @@ fn a_true_state_has_no_mismatch_after_a_write() {
             options: Some(UserAddOptions { no_password: true }),
             ..Default::default()
         });
-        let (mut store, mut log) = (store(), entries(&[root]));
+        let mut store = store();
+        let mut log = entries(&[root]);
         let mut last_write = 0;
         for index in 2..120 {
             let revision = store.reader().revision();
@@ -213,14 +215,16 @@ fn a_state_that_lacks_an_entry_has_a_mismatch() {
         put("last", "1", 0),
     ];
     for (lacking, is_compacted) in (5..=requests.len()).flat_map(|at| [(at, false), (at, true)]) {
-        let (mut store, mut log) = (store(), entries(&requests));
+        let mut store = store();
+        let mut log = entries(&requests);
         let mut applied = log.clone();
         if let Some(entry) = applied.get_mut(lacking) {
             entry.data = Bytes::new();
         }
         store.apply(&applied).unwrap();
         if is_compacted {
-            let (revision, physical) = (store.reader().revision(), false);
+            let revision = store.reader().revision();
+            let physical = false;
             let compaction = Request::Compaction(CompactionRequest { revision, physical });
             log.push(entry(log.len() + 1, "", &compaction));
             store.apply(&log).unwrap();
@@ -237,7 +241,8 @@ fn a_state_that_lacks_an_entry_has_a_mismatch() {
 
 #[test]
 fn a_compacted_value_that_no_transaction_has_written_is_a_mismatch() {
-    let (revision, physical) = (3, false);
+    let revision = 3;
+    let physical = false;
     let compaction = Request::Compaction(CompactionRequest { revision, physical });
     let log = |value| entries(&[put("first", "1", 0), creation(value), compaction.clone()]);
     let mut store = store();

@@ -76,7 +76,8 @@ mod tests {
         let mut whole = BytesMut::new();
         message.encode(&mut whole);
         for bytes in [1, 7, 333, 1 << 16, 1 << 20] {
-            let (mut cursor, mut read) = (MessageCursor::new(&message), BytesMut::new());
+            let mut cursor = MessageCursor::new(&message);
+            let mut read = BytesMut::new();
             for pieces in 1..=whole.len() / bytes + 2 {
                 cursor.read(bytes, &mut read);
                 assert_eq!(read.len(), whole.len().min(pieces * bytes));

@@ -278,7 +278,8 @@ impl Run {
 
     fn receive(&mut self, stream: usize, notification: &Notification) {
         let client = &mut self.clients[stream];
-        let (id, revision) = (notification.watch_id, notification.revision);
+        let id = notification.watch_id;
+        let revision = notification.revision;
         match &notification.content {
             Content::Created => {
                 let (request, mut expected) = client.created.remove(0);

@@ -81,7 +81,8 @@ impl View for Counted<dyn View> {
 
 /// A store without a cache of rows, which writes only when it is flushed or has much to write.
 fn cold() -> (Watched, Arc<Reads>) {
-    let (backend, reads) = (Arc::new(MemoryBackend::default()), Arc::<Reads>::default());
+    let backend = Arc::new(MemoryBackend::default());
+    let reads = Arc::<Reads>::default();
     let config = StoreConfig {
         row_cache_bytes: 0,
         flush_interval: std::time::Duration::from_secs(3600),
@@ -222,7 +223,8 @@ fn a_large_revision_reaches_every_watcher_including_one_created_during_the_read(
         .collect();
     let revision = watched.delete("k", "l");
     watched.store.flush().unwrap();
-    let (late, request) = (Arc::new(watched.hub.open()), create(&ranges[3], revision));
+    let late = Arc::new(watched.hub.open());
+    let request = create(&ranges[3], revision);
     streams.push(late.clone());
     // By then, the first read has given up and the filtered one has started.
     after_rows(

@@ -219,7 +219,8 @@ fn errors_follow_etcds_order() {
 fn filters_leave_out_events_and_silence_revisions_without_any() {
     let mut watched = Watched::new();
     let stream = watched.hub.open();
-    let (noput, nodelete) = (FilterType::Noput as i32, FilterType::Nodelete as i32);
+    let noput = FilterType::Noput as i32;
+    let nodelete = FilterType::Nodelete as i32;
     for filters in [vec![noput], vec![nodelete, 9], vec![noput, nodelete]] {
         let request = WatchCreateRequest {
             filters,

@@ -167,8 +167,10 @@ fn a_waiting_sender_is_woken_and_so_is_the_owner_of_the_hub() {
     }
     let woken = |count: &Arc<Count>| count.0.swap(0, Ordering::SeqCst);
     let mut watched = Watched::new();
-    let (sender, owner) = (Arc::<Count>::default(), Arc::<Count>::default());
-    let (sender_waker, owner_waker) = (sender.clone().into(), owner.clone().into());
+    let sender = Arc::<Count>::default();
+    let owner = Arc::<Count>::default();
+    let sender_waker = sender.clone().into();
+    let owner_waker = owner.clone().into();
     let hub = watched.hub.clone();
     let mut published = pin!(hub.published());
     let mut owner_context = Context::from_waker(&owner_waker);

@@ -100,10 +100,8 @@ impl<B: ServerBackend> Call<'_, B> {
     /// Returns the plaintext and hashed password to write to the Raft log. The plaintext is empty unless there are 3.4
     /// members, which ignore the hash and would otherwise store an empty password.
     async fn to_log(&self, password: Bytes) -> Result<(Bytes, Bytes)> {
-        let (offload, passwords) = (
-            self.backend.offload(),
-            &self.backend.authentication().passwords,
-        );
+        let offload = self.backend.offload();
+        let passwords = &self.backend.authentication().passwords;
         let hashed = passwords.hash(offload, password.clone()).await?;
         let version = self.backend.reader().cluster_version();
         // A new cluster has version 3.0 until its leader knows the versions of all members.

@@ -55,7 +55,8 @@ impl<B: ServerBackend> Call<'_, B> {
         A: IntoAnswered,
         F: Future<Output = Result<A>>,
     {
-        let (services, caller) = (self.services, self.caller);
+        let services = self.services;
+        let caller = self.caller;
         let message = requests.only().await?;
         let mut counted = self.count(method, message.len());
         if TypeId::of::<Q>() == TypeId::of::<TxnRequest>() {
@@ -84,7 +85,8 @@ impl<B: ServerBackend> Call<'_, B> {
             let response = match response.into_answered() {
                 Answered::Whole(response) => response,
                 Answered::Pieces(pieces) => {
-                    let (length, summary) = (pieces.length(), pieces.summary());
+                    let length = pieces.length();
+                    let summary = pieces.summary();
                     return Ok((Answered::Pieces(pieces), length, summary));
                 }
             };
@@ -165,14 +167,16 @@ impl<B: ServerBackend> Services<B> {
     {
         let record = Record::begin(method, caller.remote(), self.options.slow);
         let mut record = record.with(caller.span());
-        let (rule, traffic) = (method.properties.when_behind, method.properties.traffic);
+        let rule = method.properties.when_behind;
+        let traffic = method.properties.traffic;
         let admitted = self.admit(method, &caller, &());
         if let Some(error) = admitted.err().or_else(|| self.interruptions.refusal(rule)) {
             self.count_unread(method.path, caller.remote());
             record.failed(&error);
             return Err(error);
         }
-        let (backend, pause) = (Arc::clone(&self.backend), self.options.election_timeout);
+        let backend = Arc::clone(&self.backend);
+        let pause = self.options.election_timeout;
         let interrupted = self
             .interruptions
             .of_stream(method, &caller, backend, pause);

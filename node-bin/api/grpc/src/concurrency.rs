@@ -158,11 +158,9 @@ impl<B: ServerBackend> Drop for WaitGuard<'_, B> {
         let (Some(own), Ok(runtime)) = (self.own, Handle::try_current()) else {
             return;
         };
-        let (services, caller, own) = (
-            self.call.services.clone(),
-            self.call.caller.clone(),
-            own.clone(),
-        );
+        let services = self.call.services.clone();
+        let caller = self.call.caller.clone();
+        let own = own.clone();
         let withdrawal = async move {
             let call = Call::new(&services, &caller);
             let withdrawn = call.withdraw(own);

@@ -57,11 +57,13 @@ pub fn encode(message: &impl Message) -> Bytes {
 /// Number and total length of the messages in `frames`, without their prefixes.
 #[inline]
 pub fn measure(mut frames: &[u8]) -> (u64, usize) {
-    let (mut count, mut bytes) = (0, 0);
+    let mut count = 0;
+    let mut bytes = 0;
     while let Some((mut prefix, rest)) = frames.split_at_checked(PREFIX_BYTES) {
         prefix.advance(1);
         let length = prefix.get_u32() as usize;
-        (count, bytes) = (count + 1, bytes + length);
+        count = count + 1;
+        bytes = bytes + length;
         frames = rest.get(length..).unwrap_or_default();
     }
     (count, bytes)

@@ -252,7 +252,8 @@ impl RequestPermit {
     /// Resolves when the client has sent almost nothing for several seconds while other clients are waiting for memory.
     /// `received` is the number of bytes received so far. This method is cancel-safe.
     pub async fn stalled(&mut self, received: usize) {
-        let (account, new) = (self.share.account(), received.saturating_sub(self.received));
+        let account = self.share.account();
+        let new = received.saturating_sub(self.received);
         self.received += new;
         let all = &account.transfer().received;
         all.fetch_add(new as u64, Relaxed);

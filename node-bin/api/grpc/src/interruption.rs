@@ -83,7 +83,8 @@ impl Interruptions {
         backend: Arc<B>,
         election_timeout: Duration,
     ) -> impl Future<Output = ServerError> + Send + use<B> {
-        let (deadline, requires_leader) = (caller.deadline(), caller.requires_leader());
+        let deadline = caller.deadline();
+        let requires_leader = caller.requires_leader();
         let ended = self.ended(method.properties.when_behind);
         let path = method.path;
         let ended = async move {

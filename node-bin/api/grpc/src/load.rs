@@ -116,7 +116,8 @@ impl LoadMeter {
     pub(crate) fn summary(&self, now: Instant, window: Duration) -> Summary {
         self.flush_all();
         let slots = self.slots.lock();
-        let (mut summary, finished) = (slots.current.clone(), slots.finished.clone());
+        let mut summary = slots.current.clone();
+        let finished = slots.finished.clone();
         drop(slots);
         for slot in finished.iter().rev() {
             if now.duration_since(summary.start) >= window {

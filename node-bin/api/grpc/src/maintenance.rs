@@ -41,7 +41,8 @@ impl<B: ServerBackend> Call<'_, B> {
     /// Returns the status of this member.
     pub async fn status(&self, _: StatusRequest) -> Result<StatusResponse> {
         self.user().await?;
-        let (raft, reader) = (self.backend.status(), self.backend.reader());
+        let raft = self.backend.status();
+        let reader = self.backend.reader();
         let membership = reader.membership();
         let storage_version = self.backend.storage_version();
         let mut errors = Vec::new();
@@ -114,7 +115,8 @@ impl<B: ServerBackend> Call<'_, B> {
     ) -> Result<()> {
         self.admin().await?;
         let _share = self.caller.account().take(Kind::Whole, HELD_BYTES).await?;
-        let (reader, offload) = (self.backend.reader(), self.backend.offload());
+        let reader = self.backend.reader();
+        let offload = self.backend.offload();
         self.commit_database().await?;
         let imaging = reader.clone();
         let image = offload.disk().try_run(move || imaging.image()).await?;

@@ -257,7 +257,8 @@ impl<B: ServerBackend> Services<B> {
         let (_source, _share);
         if method.flow == Flow::Unary {
             let message = requests.only().await.map_err(counted)?;
-            let (is_large, length) = (is_large_request(path, &message), message.len());
+            let is_large = is_large_request(path, &message);
+            let length = message.len();
             let source = std::mem::replace(requests, RequestMessages::Read(message));
             if method.properties.traffic == Traffic::Contest {
                 _share = account.charge(Kind::Arrived, length);
@@ -266,8 +267,10 @@ impl<B: ServerBackend> Services<B> {
                 _source = source;
             }
             if is_large {
-                let (services, method) = (Arc::clone(self), Arc::clone(method));
-                let (caller, mut requests) = (caller.clone(), requests.take());
+                let services = Arc::clone(self);
+                let method = Arc::clone(method);
+                let caller = caller.clone();
+                let mut requests = requests.take();
                 let call = async move { services.serve(&method, &caller, &mut requests).await };
                 // Boxed so that it does not inflate the future of every RPC.
                 return Box::pin(self.backend.offload().serve(call)).await?;

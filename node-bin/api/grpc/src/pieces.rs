@@ -143,7 +143,8 @@ impl Pieces {
             _permit = Some(account.take(Kind::Answer, most).await?);
             turn = account.take(Kind::Read, PIECE_BYTES).await?;
         }
-        let (disk, bulk) = (self.disk.clone(), self.bulk.clone());
+        let disk = self.disk.clone();
+        let bulk = self.bulk.clone();
         let locate = move || -> Result<_> {
             let rows = self.answer.locate(bytes, &mut piece)?;
             if rows.is_none() {

@@ -75,7 +75,8 @@ impl<B: ServerBackend> Call<'_, B> {
         &self,
         response: A,
     ) -> Result<Option<Records<A>>> {
-        let (length, account) = (response.encoded_len(), self.caller.account());
+        let length = response.encoded_len();
+        let account = self.caller.account();
         if length <= SMALL_BYTES && account.may_answer() {
             return Ok(Some(Answered::Whole(MaybeEncoded::Message(response))));
         }
@@ -97,7 +98,8 @@ impl<B: ServerBackend> Call<'_, B> {
         &self,
         defer: impl Fn(&Reader) -> Result<Deferred, ApplyError> + Send + Sync + 'static,
     ) -> Result<Records<A>> {
-        let (backend, account) = (Arc::clone(&self.services.backend), self.caller.account());
+        let backend = Arc::clone(&self.services.backend);
+        let account = self.caller.account();
         let sort_bytes_max = SORT_BYTES_MIN.max(self.services.in_flight.bytes());
         let of_thread = account.clone();
         let first = move |reader: &Reader| {
@@ -143,7 +145,8 @@ impl<B: ServerBackend> Call<'_, B> {
     ) -> Result<T> {
         let account = self.caller.account().clone();
         let turn = async move { account.take(Kind::Scan, PIECE_BYTES).await };
-        let (offload, reader) = (self.backend.offload(), self.backend.reader());
+        let offload = self.backend.offload();
+        let reader = self.backend.reader();
         Ok(offload.try_read_in_turn(reader, turn, read).await?)
     }
 }
@@ -170,7 +173,8 @@ fn prepare(
     }
     let length = answer.bytes_left() as usize;
     if let Some(share) = permit_at_once(account, length) {
-        let (mut frame, summary) = (prefix(&answer), summary(&answer));
+        let mut frame = prefix(&answer);
+        let summary = summary(&answer);
         while answer.bytes_left() > 0 {
             answer.read(4 * PIECE_BYTES, &mut frame)?;
         }

@@ -149,7 +149,8 @@ impl Record {
             self.method.slow_reads.increment(1);
         }
         if let Some(kind) = slow_read.filter(|_| is_taken(&SLOW_READS)) {
-            let (count, error) = (response.returned, error.map(ToString::to_string));
+            let count = response.returned;
+            let error = error.map(ToString::to_string);
             tracing::warn!(
                 took = duration::format(spent),
                 expected_duration = duration::format(self.slow.read),

@@ -103,7 +103,8 @@ impl<B: ServerBackend> Call<'_, B> {
     /// Checks that the user may read these keys. The check runs only when a watcher is created, so an existing watcher
     /// keeps working if the permission is revoked later.
     fn may_watch(&self, user: Result<Identity>, key: &[u8], range_end: &[u8]) -> Result<()> {
-        let (user, auth) = (user?, self.backend.reader().auth());
+        let user = user?;
+        let auth = self.backend.reader().auth();
         let bytes = Bytes::copy_from_slice;
         Ok(auth.check_range(&user, Access::Read, &bytes(key), &bytes(range_end))?)
     }
@@ -117,7 +118,8 @@ impl<B: ServerBackend> Call<'_, B> {
     ) -> Result<()> {
         let header = self.backend.header();
         let is_large = |bytes| bytes > SMALL_BYTES && bytes > at_once_bytes(self.caller.account());
-        let (mut next, mut sent) = (Some(first), 0);
+        let mut next = Some(first);
+        let mut sent = 0;
         while let Some(notification) = next {
             self.count_events(responses.method(), &notification);
             let seconds = self.services.metrics.watch.as_ref();
@@ -152,7 +154,8 @@ impl<B: ServerBackend> Call<'_, B> {
         header: ResponseHeader,
         responses: &Responses<WatchResponse>,
     ) -> Result<()> {
-        let (account, fragment_bytes) = (self.caller.account(), self.services.options.receive_max);
+        let account = self.caller.account();
+        let fragment_bytes = self.services.options.receive_max;
         for &watch_id in iter::once(&notification.watch_id).chain(&notification.others) {
             let single = Notification {
                 watch_id,

@@ -166,7 +166,8 @@ const READYZ: &[HealthCheck] = &HealthCheck::ALL;
 impl<S: ClientState> Endpoints<S> {
     /// Builds the router for a client URL. The routes in `more` are subject to the same access control.
     pub fn client_router(self, access: Access, more: Router) -> Router {
-        let (endpoints, access) = (Arc::new(self), Arc::new(access));
+        let endpoints = Arc::new(self);
+        let access = Arc::new(access);
         Router::new()
             .fallback(move |request| endpoints.clone().answer(request))
             .merge(more)
@@ -288,7 +289,8 @@ impl<S: ClientState> Endpoints<S> {
         } else {
             Vec::new()
         };
-        let (mut report, mut failed) = (String::new(), false);
+        let mut report = String::new();
+        let mut failed = false;
         for check in checks
             .iter()
             .filter(|check| !excluded.contains(&check.as_str()))

@@ -10,7 +10,8 @@ pub fn documents<'a>(
     pieces: impl Iterator<Item = &'a [u8]>,
     bytes_max: usize,
 ) -> (Vec<Bytes>, bool) {
-    let (mut documents, mut found) = (Documents::new(bytes_max), Vec::new());
+    let mut documents = Documents::new(bytes_max);
+    let mut found = Vec::new();
     for piece in pieces {
         documents.push(piece);
         while let Some(next) = documents.next().transpose() {

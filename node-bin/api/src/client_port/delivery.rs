@@ -137,7 +137,8 @@ impl TrackedSocket {
 impl Delivery for TrackedSocket {
     /// The wait starts with the first call that finds undelivered data, because earlier progress is unknown.
     fn undelivered(&self) -> Option<Undelivered> {
-        let (state, now) = (&mut *self.state.lock(), Instant::now());
+        let state = &mut *self.state.lock();
+        let now = Instant::now();
         let last = &state.sample;
         if let Some(waiting) = last.waiting
             && now < last.taken_at + SAMPLE_LIFETIME

@@ -154,14 +154,18 @@ fn decode(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut text = Vec::new();
     // These track the character being decoded: the bits read so far, their count, and the first Huffman code of that
     // length.
-    let (mut code, mut length, mut first) = (0, 0, 0);
+    let mut code = 0;
+    let mut length = 0;
+    let mut first = 0;
     let bits = bytes.iter().flat_map(|byte| {
         (0..8)
             .rev()
             .map(move |place| usize::from(byte >> place & 1))
     });
     for bit in bits {
-        (code, length, first) = (code << 1 | bit, length + 1, first << 1);
+        code = code << 1 | bit;
+        length = length + 1;
+        first = first << 1;
         let Some((_, characters)) = CODES.iter().find(|(bits, _)| *bits == length) else {
             if length > 15 {
                 return None;
@@ -171,7 +175,9 @@ fn decode(bytes: &[u8]) -> Option<Vec<u8>> {
         match characters.get(code - first) {
             Some(character) => {
                 text.push(*character);
-                (code, length, first) = (0, 0, 0);
+                code = 0;
+                length = 0;
+                first = 0;
             }
             None => first += characters.len(),
         }

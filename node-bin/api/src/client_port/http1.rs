@@ -41,7 +41,9 @@ impl<B: ServerBackend> Port<B> {
         slot: ConnectionSlot,
     ) -> Result<(), EarlyEnd> {
         let respond = |request: Request<Body>| {
-            let (port, client, account) = (Arc::clone(&self), client.clone(), account.clone());
+            let port = Arc::clone(&self);
+            let client = client.clone();
+            let account = account.clone();
             let open = slot.permit.begin_request();
             async move {
                 let response = port.http(request, client, account.clone()).await;
@@ -58,7 +60,8 @@ impl<B: ServerBackend> Port<B> {
                 traffic => traffic,
             };
             let upgrade = call.map(|call| (call, hyper::upgrade::on(&mut request)));
-            let (response, switched) = (respond(request.map(Body::new)), &switched);
+            let response = respond(request.map(Body::new));
+            let switched = &switched;
             async move {
                 let response = response.await;
                 if response.status() == StatusCode::SWITCHING_PROTOCOLS {

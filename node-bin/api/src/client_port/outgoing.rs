@@ -171,10 +171,8 @@ impl Outgoing {
     /// progress, because that shows that this stream's own flow-control window is closed.
     pub(super) fn poll_stalled(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let progress = (self.progress.unwritten.load(SeqCst) > 0).then(|| {
-            let (transfer, own) = (
-                self.account.transfer(),
-                self.progress.moved_at.load(Relaxed),
-            );
+            let transfer = self.account.transfer();
+            let own = self.progress.moved_at.load(Relaxed);
             match transfer.newest_written.load(Relaxed) > own {
                 true => own,
                 false => transfer.writes.load(Relaxed),

@@ -60,7 +60,8 @@ impl Network {
 
     /// Connects over a link of this many bytes a second.
     async fn connect(&self, rate: u32) -> Connection {
-        let ((client, near), (far, server)) = (duplex(LINK_BYTES), duplex(LINK_BYTES));
+        let (client, near) = duplex(LINK_BYTES);
+        let (far, server) = duplex(LINK_BYTES);
         tokio::spawn(link(near, far, rate));
         let accepted = Accepted::ready(server, ([10, 0, 0, 1], 1).into());
         assert!(self.connections.send(accepted).await.is_ok());
@@ -93,7 +94,8 @@ impl Network {
 }
 
 async fn link(near: DuplexStream, far: DuplexStream, rate: u32) {
-    let (near, far) = (split(near), split(far));
+    let near = split(near);
+    let far = split(far);
     let pass = async |mut from: tokio::io::ReadHalf<_>, mut to: tokio::io::WriteHalf<_>| {
         let mut bytes = vec![0; LINK_BYTES];
         while let Ok(length @ 1..) = from.read(&mut bytes).await
@@ -161,8 +163,11 @@ fn list() -> RangeRequest {
 /// Healthy and slow clients beside connections with a number of frozen calls each. Returns the largest use of the budget.
 async fn mix(network: &Network, seed: u64, frozen_calls: Range<usize>) -> usize {
     println!("seed {seed}");
-    let (mut random, value) = (StdRng::seed_from_u64(seed), "v".repeat(90_000));
-    let (mut frozen, mut frozen_watches, mut shared) = (Vec::new(), Vec::new(), Vec::new());
+    let mut random = StdRng::seed_from_u64(seed);
+    let value = "v".repeat(90_000);
+    let mut frozen = Vec::new();
+    let mut frozen_watches = Vec::new();
+    let mut shared = Vec::new();
     for _ in 0..random.random_range(2..=3) {
         let connection = network.connect(random.random_range(5..50) << 20).await;
         for _ in 0..random.random_range(frozen_calls.clone()) {
@@ -258,7 +263,8 @@ async fn frozen_calls_hold_nobody_up_and_stay_within_the_budget() {
 #[tokio::test(start_paused = true)]
 async fn unread_lists_beside_read_ones_keep_no_turn_at_the_store() {
     let network = Network::start(512 << 20);
-    let (shared, mut unread) = (network.connect(1 << 30).await, Vec::new());
+    let shared = network.connect(1 << 30).await;
+    let mut unread = Vec::new();
     let mut read = JoinSet::new();
     for number in 0..120 {
         match number % 6 {
@@ -276,7 +282,8 @@ async fn unread_lists_beside_read_ones_keep_no_turn_at_the_store() {
 #[tokio::test(start_paused = true)]
 async fn a_write_that_is_abandoned_without_a_leader_is_withdrawn() {
     let network = Network::start(BUDGET);
-    let (member, connection) = (&network.server.member, network.connect(1 << 20).await);
+    let member = &network.server.member;
+    let connection = network.connect(1 << 20).await;
     member.leader.store(0, SeqCst);
     member.gate.forget_permits(Semaphore::MAX_PERMITS);
     let applied = member.status_applied();

@@ -298,11 +298,10 @@ fn matrix() -> Vec<(For, &'static str, Vec<u8>)> {
 #[tokio::test]
 async fn permissions_are_those_of_etcd() {
     let server = Server::with_users("simple").await;
-    let (u, root) = (
-        server.log_in("u", "u").await,
-        server.log_in("root", "root").await,
-    );
-    let (u, root) = (u.unwrap(), root.unwrap());
+    let u = server.log_in("u", "u").await;
+    let root = server.log_in("root", "root").await;
+    let u = u.unwrap();
+    let root = root.unwrap();
     let stranger = Credentials {
         token: Some("abcdefghijklmnop.1".into()),
         common_name: Some("root"),

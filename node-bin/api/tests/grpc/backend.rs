@@ -105,7 +105,8 @@ impl TestMember {
             is_learner: false,
         };
         add(&mut store, 1, &founder).unwrap();
-        let (reader, watch_hub) = (store.reader(), store.watch_hub());
+        let reader = store.reader();
+        let watch_hub = store.watch_hub();
         let mut lessor = Lessor::new(Duration::ZERO, false);
         lessor.promote(Instant::now(), TERM, []);
         let member = Arc::new(TestMember {

@@ -44,7 +44,9 @@ impl Server {
     /// A server with a budget of 8 MiB.
     pub(super) async fn small(patience: Duration, stall: Duration) -> Server {
         let mut budget = InFlightOptions::default();
-        (budget.bytes, budget.patience, budget.stall) = (8 << 20, patience, stall);
+        budget.bytes = 8 << 20;
+        budget.patience = patience;
+        budget.stall = stall;
         Server::budgeted("simple", service_options(), server_options(), budget).await
     }
 
@@ -99,7 +101,8 @@ impl Server {
         // So that the client knows the server's windows.
         client.get("k").await.unwrap();
         for _ in 0..count {
-            let (client, value) = (client.clone(), value.to_owned());
+            let client = client.clone();
+            let value = value.to_owned();
             calls.spawn(async move {
                 let put = client.put("k", &value).await;
                 put.map(drop).map_err(|status| status.message().into())
@@ -207,7 +210,8 @@ async fn a_request_is_refused_when_its_wait_is_over() {
 #[tokio::test]
 async fn half_sent_requests_end_when_others_wait() {
     let server = Server::small(NEVER, SHORT).await;
-    let (_most, mut halves) = (server.use_most(), Vec::new());
+    let _most = server.use_most();
+    let mut halves = Vec::new();
     for _ in 0..5 {
         halves.extend(Raw::connect(&server).await.half_puts());
     }
@@ -277,7 +281,8 @@ async fn a_client_without_room_to_wait_in_is_refused_except_for_urgent_calls() {
     let server = Server::small(NEVER, NEVER).await;
     let _most = server.use_most();
     server.hold_proposals();
-    let (client, mut calls) = (server.client().await, JoinSet::new());
+    let client = server.client().await;
+    let mut calls = JoinSet::new();
     for _ in 0..800 {
         let client = client.clone();
         calls.spawn(async move { client.put("k", "v").await });
@@ -354,7 +359,8 @@ async fn a_frozen_watcher_is_reset_when_another_waits_for_the_memory_of_its_larg
 #[tokio::test]
 async fn events_wait_for_memory_and_then_all_arrive() {
     let server = Server::small(NEVER, NEVER).await;
-    let (_most, mut watchers) = (server.use_most(), Vec::new());
+    let _most = server.use_most();
+    let mut watchers = Vec::new();
     for _ in 0..50 {
         watchers.push(Raw::connect(&server).await.watch().await);
     }
@@ -372,7 +378,8 @@ async fn events_wait_for_memory_and_then_all_arrive() {
 #[tokio::test]
 async fn a_client_that_leaves_many_small_answers_unread_gets_no_more() {
     let server = Server::small(NEVER, NEVER).await;
-    let (_most, value) = (server.use_most(), "v".repeat(10_000));
+    let _most = server.use_most();
+    let value = "v".repeat(10_000);
     server.client().await.put("k", &value).await.unwrap();
     let mut raw = Raw::connect(&server).await;
     let gets = [(); 300].map(|()| {
@@ -455,7 +462,8 @@ async fn a_client_with_100_000_waiting_renewals_keeps_its_connection() {
 #[tokio::test]
 async fn a_compressed_request_waits_for_the_memory_of_its_message() {
     let server = Server::small(NEVER, NEVER).await;
-    let (all, raw) = (server.use_up(Kind::Request), Raw::connect(&server).await);
+    let all = server.use_up(Kind::Request);
+    let raw = Raw::connect(&server).await;
     let put = frames::encode(&request::put("k", value()));
     let mut frame = vec![1, 0, 0, 0, 0];
     let mut packed = flate2::read::GzEncoder::new(&put[5..], flate2::Compression::fast());

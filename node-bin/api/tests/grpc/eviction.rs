@@ -238,7 +238,8 @@ async fn a_probe_is_served_among_clients_that_read_slowly_or_never() {
     for protocol in PROTOCOLS {
         for pause in [Duration::from_millis(800), Duration::from_secs(3600)] {
             let network = Network::start(ConnectionLimit::for_probes("metrics", 10));
-            let (mut crowd, mut probe) = (JoinSet::new(), None);
+            let mut crowd = JoinSet::new();
+            let mut probe = None;
             for number in 0..60 {
                 let mut reader = network.connect(protocol, 1000).await;
                 reader.request().await.unwrap();

@@ -167,9 +167,11 @@ async fn a_renewal_stream_ends_with_the_error_of_the_leader() {
 async fn a_lease_is_renewed_only_for_users_who_may_write_its_keys() {
     let server = Server::with_users("simple").await;
     let token = async |user| server.log_in(user, user).await.unwrap().token.unwrap();
-    let (u, root) = (token("u").await, token("root").await);
+    let u = token("u").await;
+    let root = token("root").await;
     let nobody = server.client().await;
-    let (u, root) = (nobody.with("token", &u), nobody.with("token", &root));
+    let u = nobody.with("token", &u);
+    let root = nobody.with("token", &root);
     for (id, key) in [(5, "w"), (6, "r")] {
         root.grant(id, 100).await.unwrap();
         root.attach(key, id).await.unwrap();

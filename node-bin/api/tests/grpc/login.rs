@@ -91,11 +91,10 @@ async fn signed_tokens_are_valid_until_the_auth_revision_changes() {
         "/../member/auth/tests/fixtures/jwt/ec256.pem"
     );
     let server = Server::with_users(&format!("jwt,sign-method=ES256,priv-key={key}")).await;
-    let (u, root) = (
-        server.log_in("u", "u").await,
-        server.log_in("root", "root").await,
-    );
-    let (u, root) = (u.unwrap(), root.unwrap());
+    let u = server.log_in("u", "u").await;
+    let root = server.log_in("root", "root").await;
+    let u = u.unwrap();
+    let root = root.unwrap();
     let put = |client| server.by(client, "etcdserverpb.KV/Put", request::put("w", ""));
     assert!(server.get(&u).await.is_ok() && put(&u).await.is_ok());
     let role = AuthRoleAddRequest {

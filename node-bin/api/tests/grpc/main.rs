@@ -92,7 +92,8 @@ fn service_options() -> ServiceOptions {
 
 fn server_options() -> ServerOptions {
     let failures = HandshakeFailures::of_clients(SharedRecorder::default());
-    let (config, limit) = (Config::from_flags(&[]), ConnectionLimit::new("client", 100));
+    let config = Config::from_flags(&[]);
+    let limit = ConnectionLimit::new("client", 100);
     ServerOptions::new(&config.unwrap(), limit, Arc::new(failures))
 }
 

@@ -86,7 +86,10 @@ async fn a_downgrade_is_checked_begins_and_is_cancelled() {
         };
         client.call(request)
     };
-    let (validate, enable, cancel, unknown) = (0, 1, 2, 3);
+    let validate = 0;
+    let enable = 1;
+    let cancel = 2;
+    let unknown = 3;
     let refused = async |action, version, code, text: &str| {
         let found = refusal(downgrade(action, version).await);
         assert_eq!(found, (code, format!("etcdserver: {text}")), "{version}");
@@ -95,10 +98,8 @@ async fn a_downgrade_is_checked_begins_and_is_cancelled() {
     refused(validate, "3.5", Code::FailedPrecondition, undecided).await;
     server.member.set_cluster_version("3.6.0");
     for action in [validate, enable] {
-        let (format, target) = (
-            "wrong downgrade target version format",
-            "invalid downgrade target version",
-        );
+        let format = "wrong downgrade target version format";
+        let target = "invalid downgrade target version";
         refused(action, "x", Code::InvalidArgument, format).await;
         refused(action, "3.6", Code::InvalidArgument, target).await;
         refused(action, "3.4", Code::InvalidArgument, target).await;

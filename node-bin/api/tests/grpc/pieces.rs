@@ -88,7 +88,8 @@ async fn under_pressure_clients_that_read_nothing_hold_small_pieces_and_are_answ
     server.fill(KEYS, "v");
     let expected = frames::encode(&server.whole(&all()));
     let before = server.member.disk.bytes_read();
-    let (_most, mut bodies) = (server.use_most(), Vec::new());
+    let _most = server.use_most();
+    let mut bodies = Vec::new();
     for _ in 0..20 {
         bodies.push(server.unread(&all()).await);
     }
@@ -114,7 +115,8 @@ async fn a_sorted_range_waits_for_the_memory_of_its_list() {
         ..all()
     };
     let everything = server.use_up(Kind::Whole);
-    let (client, request) = (server.client().await, sorted.clone());
+    let client = server.client().await;
+    let request = sorted.clone();
     let call = tokio::spawn(async move { client.call(request).await });
     until(|| server.in_flight("waiting", "whole") == 1).await;
     let unsorted = server.client().await.call(all()).await.unwrap();
@@ -196,7 +198,8 @@ async fn a_disk_that_hangs_holds_up_only_the_reads_that_need_it() {
     server.member.disk.set_hanging(true);
     let mut misses = JoinSet::new();
     for number in 0..200 {
-        let (client, key) = (client.clone(), format!("k{:04}", number % 10));
+        let client = client.clone();
+        let key = format!("k{:04}", number % 10);
         let old = request::get_at(&key, revision);
         misses.spawn(async move {
             let length = match number % 2 {

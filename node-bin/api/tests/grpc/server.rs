@@ -281,7 +281,8 @@ async fn a_stop_lets_calls_finish_and_closes_idle_connections() {
         ..server_options()
     };
     let server = Server::with(service_options(), options).await;
-    let (busy, idle) = (server.client().await, server.client().await);
+    let busy = server.client().await;
+    let idle = server.client().await;
     idle.put("a", "1").await.unwrap();
     let silent = TcpStream::connect(server.address).await.unwrap();
     let mut kept_alive = TcpStream::connect(server.address).await.unwrap();

@@ -40,7 +40,8 @@ struct Streams {
 
 impl Streams {
     fn new() -> Streams {
-        let (member, metrics) = (TestMember::new(), Metrics::new().unwrap());
+        let member = TestMember::new();
+        let metrics = Metrics::new().unwrap();
         let grpc = || GrpcMetrics::register(&metrics.recorder(), METHODS, MetricsDetail::Basic);
         let server =
             ServerMetrics::register(metrics.recorder(), ANNOUNCED, &FeatureGates::default());

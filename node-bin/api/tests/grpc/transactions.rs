@@ -39,7 +39,8 @@ fn put(keeps: bool) -> impl Strategy<Value = Request> {
     let lease = prop_oneof![4 => Just(0), 2 => Just(7), 1 => Just(8)];
     let flags = (any::<bool>(), any::<bool>(), any::<bool>());
     (key(), lease, flags).prop_map(move |(key, lease, (value, lease_too, prev_kv))| {
-        let (ignore_value, ignore_lease) = (keeps && value, keeps && lease_too);
+        let ignore_value = keeps && value;
+        let ignore_lease = keeps && lease_too;
         Request::RequestPut(PutRequest {
             key,
             value: if ignore_value { "" } else { "v" }.into(),
@@ -139,7 +140,8 @@ fn writes(ops: &[RequestOp]) -> Result<Writes<'_>, ApplyError> {
         let Some(Request::RequestTxn(request)) = &op.request else {
             continue;
         };
-        let (success, failure) = (writes(&request.success)?, writes(&request.failure)?);
+        let success = writes(&request.success)?;
+        let failure = writes(&request.failure)?;
         for key in &success.puts {
             all.put(key, false)?;
         }

@@ -143,7 +143,8 @@ async fn a_large_revision_is_sent_in_fragments_on_request() {
     assert_eq!(deleted.await.unwrap().deleted, 4);
     let response = whole.next().await;
     assert_eq!((response.events.len(), response.fragment), (4, false));
-    let (first, second) = (parted.next().await, parted.next().await);
+    let first = parted.next().await;
+    let second = parted.next().await;
     assert_eq!((first.events.len(), first.fragment), (2, true));
     assert_eq!((second.events.len(), second.fragment), (2, false));
 }
@@ -234,7 +235,8 @@ async fn a_slow_client_delays_no_other_and_gets_all_events() {
         for event in stopped.next().await.events {
             let revision = event.kv.unwrap().mod_revision;
             assert!(revision > last);
-            (last, seen) = (revision, seen + 1);
+            last = revision;
+            seen = seen + 1;
         }
     }
     let sent = server.metric("etcd_debugging_mvcc_events_total");

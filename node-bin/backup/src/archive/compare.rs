@@ -70,7 +70,8 @@ pub(super) struct Described<'a> {
 
 impl<'a> Described<'a> {
     fn link(self) -> Link<'a> {
-        let (history, rules) = (self.history, self.info.rules);
+        let history = self.history;
+        let rules = self.info.rules;
         Link { history, rules }
     }
 }
@@ -199,7 +200,8 @@ impl Archive {
             [pair.earlier, pair.later].map(|own| own.history.end().index);
         let mut indexes = vec![pair.start, earlier_end.clamp(pair.start, later_end)];
         indexes.dedup();
-        let (mut matched, mut unknown) = (Vec::new(), None);
+        let mut matched = Vec::new();
+        let mut unknown = None;
         for index in indexes {
             let agreement = match route(pair.earlier, index, cluster) {
                 Ok(chain) => self.compare_states(pair, &chain, index),
@@ -237,10 +239,8 @@ impl Archive {
                 Ok(fingerprint.without_passwords())
             }
         };
-        let (earlier, later) = (
-            fingerprint(chain)?,
-            fingerprint(&vec![(pair.later.link(), index)])?,
-        );
+        let earlier = fingerprint(chain)?;
+        let later = fingerprint(&vec![(pair.later.link(), index)])?;
         Ok(match earlier.difference(&later) {
             Some(part) => pair.mismatch(
                 index,
@@ -256,7 +256,8 @@ impl Archive {
     /// A compaction in the gap rules that out. However, each key that the later history inherited unchanged must still
     /// be identical in the earlier one.
     fn compare_keys(&self, pair: Pair<'_>, missing: u64) -> Result<Agreement, BackupError> {
-        let (end, (base, _)) = (pair.earlier.history.end(), pair.later.history.bases[0]);
+        let end = pair.earlier.history.end();
+        let (base, _) = pair.later.history.bases[0];
         if base.revision < end.revision {
             let difference = format!(
                 "the revision goes backwards between two backup histories, from {} at Raft entry {} to {} at Raft \

@@ -94,10 +94,8 @@ impl Decoder {
         while let Some((at, rest)) = self.pending[used..].split_first_chunk()
             && let Some((length, rest)) = rest.split_first_chunk()
         {
-            let (at, length) = (
-                u64::from_be_bytes(*at),
-                u32::from_be_bytes(*length) as usize,
-            );
+            let at = u64::from_be_bytes(*at);
+            let length = u32::from_be_bytes(*length) as usize;
             // A write cannot leave a hole, so the file is never larger than the parent and the delta together.
             if length > CHUNK_BYTES_MAX || at < self.end || at > self.end.max(self.parent_bytes) {
                 return Err(BackupError::damaged(
@@ -109,7 +107,8 @@ impl Decoder {
                 break;
             };
             write(at, bytes)?;
-            (self.end, used) = (at + length as u64, used + HEADER_BYTES + length);
+            self.end = at + length as u64;
+            used = used + HEADER_BYTES + length;
         }
         self.pending.drain(..used);
         Ok(())
@@ -149,7 +148,8 @@ mod tests {
         for (last, expected) in [(4, ".ab.xyz"), (8, ".ab.....xyz")] {
             let delta = [&header(1, 2)[..], b"ab", &header(last, 3), b"xyz"].concat();
             for piece_bytes in 1..=delta.len() {
-                let (mut file, mut decoder) = ([b'.'; 16], Decoder::new(NAME, 8));
+                let mut file = [b'.'; 16];
+                let mut decoder = Decoder::new(NAME, 8);
                 for piece in delta.chunks(piece_bytes) {
                     let write = |at, bytes: &[u8]| {
                         file[at as usize..][..bytes.len()].copy_from_slice(bytes);

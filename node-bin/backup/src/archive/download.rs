@@ -115,7 +115,8 @@ impl Downloads<'_> {
             && let Some((name, range)) = (self.unsent)
                 .next_if(|(_, range)| ahead + (range.end - range.start) <= AHEAD_BYTES_MAX)
         {
-            let (bytes, object) = (range.end - range.start, self.archive.url_of(name));
+            let bytes = range.end - range.start;
+            let object = self.archive.url_of(name);
             let read = move |bucket: &dyn Bucket| bucket.read(name, range.clone());
             (self.sent).push_back((bytes, self.archive.send("read", object, read)));
             ahead += bytes;
@@ -144,7 +145,8 @@ impl BufRead for Object<'_, '_> {
         {
             self.left -= bytes;
             self.piece = piece.map_err(|error| {
-                (self.failure, self.left) = (Some(error), 0);
+                self.failure = Some(error);
+                self.left = 0;
                 io::ErrorKind::Other
             })?;
         }

@@ -46,7 +46,8 @@ impl Archive {
     }
 
     fn reach(&self, history: &History, target: Target) -> Result<Replay, BackupError> {
-        let (rules, end) = (self.info(history)?.rules, history.end());
+        let rules = self.info(history)?.rules;
+        let end = history.end();
         let (until, revision_max) = match target {
             Target::Before(index) if index <= end.index + 1 => (index.saturating_sub(1), i64::MAX),
             Target::Revision(revision) if revision <= end.revision => (end.index, revision),
@@ -98,7 +99,8 @@ impl Archive {
     /// may have been idle. The check therefore looks for another history of the same cluster that had already reached
     /// this one's last entry by then and continues past it.
     fn check_not_superseded(&self, history: &History, time_ms: u64) -> Result<(), BackupError> {
-        let (cluster_id, end) = (self.info(history)?.cluster_id, history.end().index);
+        let cluster_id = self.info(history)?.cluster_id;
+        let end = history.end().index;
         for other in self.histories()?.iter().rev() {
             if other.id != history.id
                 && other.end().index > end
@@ -107,7 +109,8 @@ impl Archive {
                     .info(other)
                     .is_ok_and(|its| its.cluster_id == cluster_id)
             {
-                let (history, later) = (history.id.to_string(), other.id.to_string());
+                let history = history.id.to_string();
+                let later = other.id.to_string();
                 return Err(BackupError::TooLate { history, later });
             }
         }

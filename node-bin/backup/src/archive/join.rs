@@ -32,7 +32,8 @@ impl Archive {
         until: u64,
         revision_max: i64,
     ) -> Result<Option<Replay>, BackupError> {
-        let (info, all) = (self.info(history)?, self.histories()?);
+        let info = self.info(history)?;
+        let all = self.histories()?;
         let mut others = Vec::new();
         for history in all.iter().filter(|other| other.id != history.id) {
             match self.info(history) {
@@ -154,7 +155,8 @@ mod tests {
 
     /// The chain of the first history, as the position of each and the index up to which it is replayed.
     fn chain_of(shapes: &[Shape], until: u64) -> Option<Vec<(u64, u64)>> {
-        let (revision, time_ms) = (1, 1);
+        let revision = 1;
+        let time_ms = 1;
         let histories = Vec::from_iter(shapes.iter().zip(0..).map(|((base, entries), id)| {
             let mut history = History::new(HistoryId(id));
             let base = base.map(|index| BaseName {

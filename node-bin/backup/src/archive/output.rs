@@ -54,7 +54,8 @@ pub(super) fn save(
 
 fn write(store: &Rebuilt, file: &mut File, progress: &mut dyn FnMut(u64)) -> io::Result<u64> {
     let image = store.reader().flushed_image().map_err(io::Error::other)?;
-    let (mut buffer, mut sum) = (vec![0; COPY_BYTES], Context::new(&SHA256));
+    let mut buffer = vec![0; COPY_BYTES];
+    let mut sum = Context::new(&SHA256);
     for at in (0..image.bytes()).step_by(COPY_BYTES) {
         let bytes = image.read(at, &mut buffer)?;
         sum.update(&buffer[..bytes]);

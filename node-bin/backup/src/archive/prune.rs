@@ -143,7 +143,9 @@ impl Archive {
         }
         // Evaluate each history after all those that could replace it.
         candidates.sort_by_key(|own| Reverse((own.end.revision, own.end.index, own.info.began_ms)));
-        let (mut staying, mut leaving, mut removals) = (Vec::new(), Vec::new(), Vec::new());
+        let mut staying = Vec::new();
+        let mut leaving = Vec::new();
+        let mut removals = Vec::new();
         for mut candidate in candidates {
             let is_old = candidate.end.time_ms.max(candidate.info.began_ms) < cutoff_ms;
             if is_old && self.is_replaced(&candidate, &mut staying)? {

@@ -154,7 +154,8 @@ impl Archive {
                 }
                 for record in records? {
                     let record = record?;
-                    let (index, recorded) = (record.entry.index, record.outcome());
+                    let index = record.entry.index;
+                    let recorded = record.outcome();
                     if index <= reached {
                         continue;
                     }

@@ -59,8 +59,9 @@ impl Archive {
     }
 
     fn attempt<T: Send + 'static>(&self, call: &Call<T>) -> io::Result<Receiver<io::Result<T>>> {
-        let ((answer, answered), bucket, call) =
-            (mpsc::sync_channel(1), self.bucket.clone(), call.clone());
+        let (answer, answered) = mpsc::sync_channel(1);
+        let bucket = self.bucket.clone();
+        let call = call.clone();
         thread::Builder::new().spawn(move || drop(answer.send(call(&*bucket))))?;
         Ok(answered)
     }
@@ -73,7 +74,8 @@ impl Archive {
             call,
             mut answer,
         } = request;
-        let (began, mut pause) = (Instant::now(), self.first_pause());
+        let began = Instant::now();
+        let mut pause = self.first_pause();
         loop {
             let error = match answer.and_then(|answer| self.receive(&answer, &object)) {
                 Ok(answer) => {

@@ -101,7 +101,8 @@ impl Folder {
 
 impl Sink for Folder {
     fn create(&self, name: Name, content: Content<'_>) -> io::Result<bool> {
-        let (history, mut is_new) = (name.history(), false);
+        let history = name.history();
+        let mut is_new = false;
         if let Name::Info(_) = name {
             self.check_volume()?;
             for inner in DIRECTORIES {

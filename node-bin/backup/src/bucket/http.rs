@@ -191,7 +191,8 @@ async fn exchange(
     let upload = Duration::from_secs(bytes / UPLOAD_RATE_MIN);
     let response = within(silence_max + upload, connection.send_request(request)).await??;
     let (mut head, body) = response.into_parts();
-    let (mut body, mut content) = (Limited::new(body, RESPONSE_BYTES_MAX), Vec::new());
+    let mut body = Limited::new(body, RESPONSE_BYTES_MAX);
+    let mut content = Vec::new();
     while let Some(frame) = within(silence_max, body.frame()).await? {
         content.extend_from_slice(&frame?.into_data().unwrap_or_default());
     }

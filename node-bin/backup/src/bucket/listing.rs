@@ -19,7 +19,8 @@ pub(super) fn is_listing(query: &str) -> bool {
 /// Returns a page of a listing without the objects whose names are not valid paths. Searching for tags as plain text is
 /// safe, because a `<` in a name is always escaped.
 pub fn without_invalid_names(page: &str) -> String {
-    let (mut kept, mut rest) = (String::with_capacity(page.len()), page);
+    let mut kept = String::with_capacity(page.len());
+    let mut rest = page;
     while let Some((before, after)) = rest.split_once(START)
         && let Some((object, after)) = after.split_once(END)
     {

@@ -165,7 +165,8 @@ impl S3 {
     ) -> io::Result<bool> {
         let prefix = history.map_or_else(|| root.clone(), |history| below(root, history));
         self.runtime.wait(async {
-            let (mut objects, mut has_found) = (store.list(Some(&prefix)), false);
+            let mut objects = store.list(Some(&prefix));
+            let mut has_found = false;
             while let Some(object) = objects.try_next().await? {
                 let rest = object.location.prefix_match(root).map(Path::from_iter);
                 if let Some(name) = rest.and_then(|rest| Name::parse(rest.as_ref())) {

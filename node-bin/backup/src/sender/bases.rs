@@ -218,10 +218,8 @@ impl Sender {
             (bytes, coverage.has_caught_up())
         };
         // Watch for the history during the copy, because the next one may have replaced it by the end.
-        let (mut copy, mut history) = (
-            pin!(self.copy(image)),
-            pin!(self.history_for(run, is_start)),
-        );
+        let mut copy = pin!(self.copy(image));
+        let mut history = pin!(self.history_for(run, is_start));
         let (base, sent) = tokio::select! {
             sent = &mut history => (copy.await, sent),
             base = &mut copy => match base {
@@ -320,13 +318,15 @@ impl Sender {
     }
 
     async fn check_room(&self) -> io::Result<()> {
-        let (dir, bytes) = (self.options.scratch.clone(), self.reader.size());
+        let dir = self.options.scratch.clone();
+        let bytes = self.reader.size();
         self.blocking(move || check_room(&dir, 2 * bytes)).await
     }
 
     /// Copies the image to a local file. On failure, reports the error and returns `None`.
     async fn copy(&self, image: Image) -> Option<LocalBase> {
-        let (dir, abort) = (self.options.scratch.clone(), self.destination.abort.clone());
+        let dir = self.options.scratch.clone();
+        let abort = self.destination.abort.clone();
         let time_ms = self.now_ms();
         let copied = self.blocking(move || LocalBase::copy(image, time_ms, &dir, abort));
         let report = |error: &io::Error| {
@@ -345,7 +345,8 @@ impl Sender {
         let mut pause = INTERVAL;
         loop {
             let name = Name::Base(sent.history, base.name);
-            let (to, local) = (self.destination.clone(), base.clone());
+            let to = self.destination.clone();
+            let local = base.clone();
             let info = self.info(sent.began_ms);
             let uploaded = self.blocking(move || {
                 to.confirm(sent.history, &info)?;

@@ -135,7 +135,8 @@ impl Coverage {
 
     pub(super) fn stored_segment(&mut self, last: u64, bytes: u64) {
         if let Some(sent) = &mut self.current {
-            (sent.last, sent.bytes) = (last, sent.bytes + bytes);
+            sent.last = last;
+            sent.bytes = sent.bytes + bytes;
         }
         self.advance();
     }
@@ -156,7 +157,8 @@ impl Coverage {
         if let Some(sent) = self.current.filter(|sent| sent.has_base) {
             self.reach = self.reach.max(sent.last);
         }
-        let (reach, until_ms) = (self.reach, self.valid_until_ms);
+        let reach = self.reach;
+        let until_ms = self.valid_until_ms;
         while let Some((_, time_ms)) = self
             .asked
             .pop_front_if(|(index, time_ms)| *index <= reach && reach > 0 && *time_ms <= until_ms)
@@ -174,7 +176,8 @@ mod tests {
 
     #[test]
     fn a_lost_history_covers_nothing_and_does_not_hinder_the_next() {
-        let (old, new) = (HistoryId(1), HistoryId(2));
+        let old = HistoryId(1);
+        let new = HistoryId(2);
         let mut coverage = Coverage::new(BACKUP_COVERED.gauge(&Default::default(), &[]));
         coverage.began(old, 0, Run::default(), 0);
         coverage.stored_base(old, 5);

@@ -37,7 +37,8 @@ impl LocalBase {
         abort: CancellationToken,
     ) -> io::Result<LocalBase> {
         let file = Scratch::create(dir, abort)?;
-        let (mut buffer, mut sum) = (vec![0; CHUNK_BYTES], Context::new(&SHA256));
+        let mut buffer = vec![0; CHUNK_BYTES];
+        let mut sum = Context::new(&SHA256);
         for at in (0..image.bytes()).step_by(buffer.len()) {
             let bytes = image.read(at, &mut buffer)?;
             sum.update(&buffer[..bytes]);
@@ -46,7 +47,8 @@ impl LocalBase {
                 file.write_back()?;
             }
         }
-        let (index, bytes) = (image.index(), image.bytes());
+        let index = image.index();
+        let bytes = image.bytes();
         drop(image);
         let revision = check_copy(file.clone());
         let revision = revision.map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?;

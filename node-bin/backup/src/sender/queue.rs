@@ -101,7 +101,8 @@ impl Queue {
         let before = content.len();
         // Encoding into a `Vec` cannot fail.
         let _ = record.encode_length_delimited(&mut content);
-        (state.last, state.bytes) = (entry.index, state.bytes + content.len() - before);
+        state.last = entry.index;
+        state.bytes = state.bytes + content.len() - before;
         if content.len() >= SEGMENT_BYTES {
             content.shrink_to_fit();
             self.changed.notify_one();
@@ -131,7 +132,9 @@ impl Queue {
 
     fn begin_run(&self, state: &mut State, after: u64) {
         let number = state.run.number + 1;
-        (state.run, state.last, state.bytes) = (Run { number, after }, after, 0);
+        state.run = Run { number, after };
+        state.last = after;
+        state.bytes = 0;
         state.segments.clear();
         self.bytes.set(0.0);
         self.changed.notify_one();

@@ -72,10 +72,8 @@ async fn a_hanging_bucket_is_reported_and_does_not_hold_up_the_stop() {
         clock: SystemTime::now,
         recorder: SharedRecorder::new(recorder),
     };
-    let (sender, stop) = (
-        Sender::new(destination, &store, options),
-        CancellationToken::new(),
-    );
+    let sender = Sender::new(destination, &store, options);
+    let stop = CancellationToken::new();
     let read_index = || async { Ok::<_, io::Error>(1) };
     let observe = async {
         sleep(STALLED + INTERVAL).await;
@@ -92,7 +90,8 @@ async fn a_hanging_bucket_is_reported_and_does_not_hold_up_the_stop() {
 
 #[test]
 fn a_bucket_that_overwrites_objects_proves_no_loss() {
-    let ((hangs, destination), history) = (hanging(), HistoryId(1));
+    let (hangs, destination) = hanging();
+    let history = HistoryId(1);
     drop(hangs);
     assert!(is_lost(&destination.confirm(history, &info()).unwrap_err()));
     destination.begin(history, &info()).unwrap();

@@ -153,14 +153,16 @@ async fn keys_are_compared_across_missing_entries_and_a_compaction() {
 
 #[tokio::test]
 async fn the_final_state_of_an_uncompared_history_stays_and_the_rest_is_pruned() {
-    let (folder, mut member) = (Folder::new(false), Member::new(1, RULES, 0));
+    let folder = Folder::new(false);
+    let mut member = Member::new(1, RULES, 0);
     member.send_history(&folder, 1).await;
     member.start(&folder);
     member.covered().await;
     member.next_base(&folder).await;
     member.put("k0");
     member.stop().await;
-    let (uncompared, state) = (folder.newest().id, member.now());
+    let uncompared = folder.newest().id;
+    let state = member.now();
     // No key survives the gap unchanged.
     member.put("k0");
     compact(&mut member);
@@ -260,7 +262,8 @@ async fn a_damaged_history_does_not_hide_a_mismatch_between_two_others() {
 
 #[tokio::test]
 async fn a_good_base_stays_if_the_next_history_inherits_a_corruption() {
-    let (folder, mut member) = (Folder::new(false), Member::new(1, RULES, 0));
+    let folder = Folder::new(false);
+    let mut member = Member::new(1, RULES, 0);
     member.start(&folder);
     member.covered().await;
     let put =
@@ -275,9 +278,11 @@ async fn a_good_base_stays_if_the_next_history_inherits_a_corruption() {
 
 #[tokio::test]
 async fn a_healthy_member_never_contradicts_itself() {
-    let (mut states, mut keys) = (0, 0);
+    let mut states = 0;
+    let mut keys = 0;
     for seed in 0..4 {
-        let (folder, mut random) = (Folder::new(false), SmallRng::seed_from_u64(seed));
+        let folder = Folder::new(false);
+        let mut random = SmallRng::seed_from_u64(seed);
         let mut member = Member::new(1, RULES, 0);
         for _ in 0..6 {
             member.start(&folder);

@@ -42,8 +42,10 @@ async fn a_deleted_cut_swapped_or_changed_object_gives_no_wrong_data() {
     for is_encrypted in [true, false] {
         let folder = Folder::new(is_encrypted);
         let member = sent(&folder).await;
-        let (archive, whole) = (folder.archive(), folder.newest());
-        let (names, last) = (names(&whole), member.now().0);
+        let archive = folder.archive();
+        let whole = folder.newest();
+        let names = names(&whole);
+        let last = member.now().0;
         for (at, name) in names.iter().enumerate() {
             let path = folder.path(name);
             let own = fs::read(&path).unwrap();
@@ -67,7 +69,8 @@ async fn a_deleted_cut_swapped_or_changed_object_gives_no_wrong_data() {
                     Some(bytes) => fs::write(&path, bytes).unwrap(),
                     None => fs::remove_file(&path).unwrap(),
                 }
-                let (history, case) = (folder.newest(), format!("{name}, damage {kind}"));
+                let history = folder.newest();
+                let case = format!("{name}, damage {kind}");
                 for index in [4, last] {
                     if let Ok(exported) = export(&archive, &history, Target::Before(index + 1)) {
                         assert_eq!(exported, member.after(index), "{case}");
@@ -93,7 +96,8 @@ async fn a_deleted_cut_swapped_or_changed_object_gives_no_wrong_data() {
 async fn an_older_base_replaces_a_damaged_one_but_nothing_replaces_a_segment() {
     let folder = Folder::new(true);
     let member = sent(&folder).await;
-    let (archive, whole) = (folder.archive(), folder.newest());
+    let archive = folder.archive();
+    let whole = folder.newest();
     for (base, _) in &whole.bases[1..] {
         fs::write(folder.path(Name::Base(whole.id, *base)), "damaged").unwrap();
     }
@@ -123,7 +127,8 @@ async fn an_older_base_replaces_a_damaged_one_but_nothing_replaces_a_segment() {
 async fn only_the_right_key_and_version_open_a_history() {
     let folder = Folder::new(true);
     Member::new(1, RULES, 0).send_history(&folder, 1).await;
-    let (mut archive, history) = (folder.archive(), folder.newest());
+    let mut archive = folder.archive();
+    let history = folder.newest();
     archive.identities = Identities::default();
     assert_eq!(archive.info(&history).unwrap().cluster_id, 7);
     assert!(matches!(
@@ -190,10 +195,13 @@ async fn decrypted_data_has_no_file_name_until_an_export_is_complete() {
 
     use node_backup::Progress;
 
-    let (folder, dir) = (Folder::new(true), tempfile::tempdir().unwrap());
+    let folder = Folder::new(true);
+    let dir = tempfile::tempdir().unwrap();
     sent(&folder).await.send_history(&folder, 1).await;
-    let (mut archive, history) = (folder.archive(), folder.newest());
-    let (watched, is_writing) = (dir.path().to_owned(), Cell::new(false));
+    let mut archive = folder.archive();
+    let history = folder.newest();
+    let watched = dir.path().to_owned();
+    let is_writing = Cell::new(false);
     let writes = Rc::new(Cell::new(0));
     let counted = writes.clone();
     archive.scratch = dir.path().into();

@@ -76,7 +76,8 @@ fn a_delta_exports_and_matches_the_history_before_it() {
 fn a_truncated_or_missing_parent_fails_its_deltas_and_stops_prune() {
     for is_missing in [false, true] {
         let (dir, archive, histories) = fixture();
-        let (parent, newest) = (&histories[PARENT], &histories[4]);
+        let parent = &histories[PARENT];
+        let newest = &histories[4];
         let path = dir
             .path()
             .join(Name::Base(parent.id, parent.bases[0].0).to_string());
@@ -105,7 +106,8 @@ fn a_truncated_or_missing_parent_fails_its_deltas_and_stops_prune() {
 fn prune_keeps_a_parent_and_does_not_advise_deleting_it() {
     let (_dir, mut archive, histories) = fixture();
     let warnings = collect_warnings(&mut archive);
-    let (parent, newest) = (histories[PARENT].id, &histories[4]);
+    let parent = histories[PARENT].id;
+    let newest = &histories[4];
     // The first run deletes the histories in between, so the second cannot compare the two that remain.
     for _ in 0..2 {
         assert_eq!(prune(&archive), [parent, newest.id]);

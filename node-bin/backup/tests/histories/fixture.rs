@@ -13,7 +13,8 @@ use crate::{
 };
 
 async fn write(dir: &Path) {
-    let (folder, mut rng) = (Folder::new(true), SmallRng::seed_from_u64(1));
+    let folder = Folder::new(true);
+    let mut rng = SmallRng::seed_from_u64(1);
     let mut member = Member::new(1, RULES, 0);
     member.start(&folder);
     member.covered().await;

@@ -48,7 +48,8 @@ async fn every_state_since_the_cutoff_stays() {
     member.next_base(&folder).await;
     member.put("at the cutoff");
     member.covered().await;
-    let (cutoff, first) = (NOW_MS.get(), member.now().0);
+    let cutoff = NOW_MS.get();
+    let first = member.now().0;
     member.put("new");
     member.next_base(&folder).await;
     member.stop().await;
@@ -58,7 +59,8 @@ async fn every_state_since_the_cutoff_stays() {
     assert!(prune(&folder, 0).is_empty());
     assert_eq!(prune(&folder, cutoff).len(), 1);
     assert!(prune(&folder, cutoff).is_empty());
-    let (archive, history) = (folder.archive(), folder.newest());
+    let archive = folder.archive();
+    let history = folder.newest();
     for index in first..=member.now().0 {
         assert_eq!(
             export(&archive, &history, Target::Before(index + 1)).unwrap(),
@@ -74,7 +76,8 @@ async fn segments_in_an_emptied_bucket_stay_and_hinder_nothing() {
     let folder = Folder::new(false);
     restarted(&folder).await;
     let newest = folder.newest();
-    let (segment, other) = (newest.segments[0].0, HistoryId(1));
+    let segment = newest.segments[0].0;
+    let other = HistoryId(1);
     let path = folder.path(Name::Segment(other, segment));
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     fs::write(&path, "a segment").unwrap();
@@ -162,7 +165,8 @@ async fn the_history_of_another_member_goes_only_after_its_removal() {
 
 #[tokio::test]
 async fn the_last_state_of_a_history_stays_until_the_next_base_is_old() {
-    let (folder, mut member) = (Folder::new(false), Member::new(1, RULES, 0));
+    let folder = Folder::new(false);
+    let mut member = Member::new(1, RULES, 0);
     member.send_history(&folder, 1).await;
     NOW_MS.set(NOW_MS.get() + 60_000);
     let cutoff = NOW_MS.get() - 1000;
@@ -177,7 +181,8 @@ async fn the_last_state_of_a_history_stays_until_the_next_base_is_old() {
 
 #[tokio::test]
 async fn a_good_base_stays_if_the_sender_was_damaged_before_the_next_one() {
-    let (folder, mut member) = (Folder::new(false), Member::new(1, RULES, 0));
+    let folder = Folder::new(false);
+    let mut member = Member::new(1, RULES, 0);
     member.start(&folder);
     member.covered().await;
     let put = |value: &'static str| {

@@ -134,7 +134,8 @@ async fn exports_equal_the_recorded_states_under_any_settings() {
     };
     // With a quota of one byte, the member executes each put but responds "no space".
     for (seed, rules, quota) in [(1, RULES, 0), (2, unusual, 1)] {
-        let (folder, mut rng) = (Folder::new(seed == 1), SmallRng::seed_from_u64(seed));
+        let folder = Folder::new(seed == 1);
+        let mut rng = SmallRng::seed_from_u64(seed);
         let mut member = Member::new(1, rules, quota);
         member.start(&folder);
         member.covered().await;
@@ -147,7 +148,9 @@ async fn exports_equal_the_recorded_states_under_any_settings() {
             }
         }
         member.stop().await;
-        let (archive, history, last) = (folder.archive(), folder.newest(), member.now().0);
+        let archive = folder.archive();
+        let history = folder.newest();
+        let last = member.now().0;
         let export = |target| export(&archive, &history, target);
         assert_eq!(export(Target::End).unwrap(), member.now());
         for _ in 0..45 {
@@ -195,7 +198,8 @@ fn put(value: &'static str) -> Bytes {
 
 #[tokio::test]
 async fn an_entry_with_another_outcome_ends_the_replay() {
-    let (folder, mut member) = (Folder::new(false), Member::new(1, RULES, 0));
+    let folder = Folder::new(false);
+    let mut member = Member::new(1, RULES, 0);
     member.start(&folder);
     member.covered().await;
     member.apply_as(EntryType::Normal, Bytes::new(), put("never applied"));
@@ -213,7 +217,8 @@ async fn an_entry_with_another_outcome_ends_the_replay() {
 
 #[tokio::test]
 async fn verify_finds_a_member_whose_data_differs_from_its_log() {
-    let (folder, mut member) = (Folder::new(false), Member::new(1, RULES, 0));
+    let folder = Folder::new(false);
+    let mut member = Member::new(1, RULES, 0);
     member.start(&folder);
     member.covered().await;
     member.apply_as(EntryType::Normal, put("damaged"), put("written"));

@@ -34,7 +34,8 @@ fn assert_each_logged_state_exports(folder: &Folder, member: &Member) {
 
 #[tokio::test]
 async fn the_first_base_has_the_state_of_the_start_although_the_bucket_is_down() {
-    let (folder, mut member) = (Folder::new(true), Member::new(1, RULES, 0));
+    let folder = Folder::new(true);
+    let mut member = Member::new(1, RULES, 0);
     let aside = folder.key().with_file_name("aside");
     fs::rename(folder.path(""), &aside).unwrap();
     member.start(&folder);
@@ -51,7 +52,8 @@ async fn the_first_base_has_the_state_of_the_start_although_the_bucket_is_down()
 #[tokio::test]
 async fn a_history_that_starts_while_the_bucket_is_down_can_be_exported_for_that_time() {
     for (has_data, gets_snapshot) in [(false, false), (false, true), (true, true)] {
-        let (folder, mut member) = (Folder::new(false), Member::blank(1, RULES, 0));
+        let folder = Folder::new(false);
+        let mut member = Member::blank(1, RULES, 0);
         let aside = folder.key().with_file_name("aside");
         fs::rename(folder.path(""), &aside).unwrap();
         if has_data {
@@ -64,7 +66,8 @@ async fn a_history_that_starts_while_the_bucket_is_down_can_be_exported_for_that
         } else {
             member.change(ConfChangeType::AddNode, 1);
         }
-        let (start, copies) = (member.now().0, 1.0 + f64::from(u8::from(has_data)));
+        let start = member.now().0;
+        let copies = 1.0 + f64::from(u8::from(has_data));
         until("copied", || member.copies() >= copies).await;
         member.put("key");
         member.request("", Request::DeleteRange(request::delete("a", "z")));
@@ -85,7 +88,8 @@ async fn a_history_that_starts_while_the_bucket_is_down_can_be_exported_for_that
 
 #[tokio::test]
 async fn histories_without_an_early_base_join_those_around_them() {
-    let (folder, mut member) = (Folder::new(true), Member::new(1, RULES, 0));
+    let folder = Folder::new(true);
+    let mut member = Member::new(1, RULES, 0);
     member.send_history(&folder, 2).await;
     // The state shows with which settings each lease was granted.
     for (id, min_lease_ttl_s) in [(1, 7), (2, 5)] {
@@ -109,7 +113,8 @@ async fn histories_without_an_early_base_join_those_around_them() {
     remove_bases(&folder, &last, 1);
     assert_each_logged_state_exports(&folder, &member);
 
-    let ([_, second, _, last], archive) = (histories(&folder), folder.archive());
+    let [_, second, _, last] = histories(&folder);
+    let archive = folder.archive();
     let end = member.after(second.end().index);
     assert_eq!(export(&archive, &second, Target::End).unwrap(), end);
     let by_revision = export(&archive, &second, Target::Revision(3));
@@ -139,8 +144,10 @@ async fn histories_do_not_join_over_a_gap_another_member_or_other_data() {
         member.next_base(&folder).await;
         member.stop().await;
         remove_bases(&folder, &folder.newest(), 1);
-        let (mut archive, gaps) = (folder.archive(), Rc::new(Cell::new(0)));
-        let (all, counted) = (archive.histories().unwrap(), gaps.clone());
+        let mut archive = folder.archive();
+        let gaps = Rc::new(Cell::new(0));
+        let all = archive.histories().unwrap();
+        let counted = gaps.clone();
         archive.progress = Box::new(move |news| {
             let is_gap =
                 matches!(news, Progress::Warning(text) if text.starts_with("entries 4 to 4 "));
@@ -159,7 +166,8 @@ async fn histories_do_not_join_over_a_gap_another_member_or_other_data() {
 
 #[tokio::test]
 async fn the_state_at_a_time_has_only_entries_from_before_it() {
-    let (folder, mut member) = (Folder::new(false), Member::new(1, RULES, 0));
+    let folder = Folder::new(false);
+    let mut member = Member::new(1, RULES, 0);
     // The time and the index of each entry. Two share a segment.
     let mut entries = Vec::new();
     for _ in 0..2 {
@@ -175,7 +183,8 @@ async fn the_state_at_a_time_has_only_entries_from_before_it() {
         }
         member.stop().await;
     }
-    let (both, archive) = (histories::<2>(&folder), folder.archive());
+    let both = histories::<2>(&folder);
+    let archive = folder.archive();
     let at = |history, time_ms| export(&archive, history, Target::At(time_ms));
     for (history, entries) in both.iter().zip(entries.chunks(4)) {
         for &(time_ms, index) in entries {
@@ -202,7 +211,8 @@ async fn the_state_at_a_time_has_only_entries_from_before_it() {
 
 #[tokio::test]
 async fn a_time_before_a_base_without_its_segments_has_no_state() {
-    let (folder, mut member) = (Folder::new(false), Member::new(1, RULES, 0));
+    let folder = Folder::new(false);
+    let mut member = Member::new(1, RULES, 0);
     member.start(&folder);
     member.covered().await;
     member.put("key");
@@ -220,9 +230,11 @@ async fn a_time_before_a_base_without_its_segments_has_no_state() {
 
 #[tokio::test]
 async fn a_history_may_lack_a_base_while_it_is_young_or_once_another_has_a_later_one() {
-    let (folder, mut member) = (Folder::new(false), Member::new(1, RULES, 0));
+    let folder = Folder::new(false);
+    let mut member = Member::new(1, RULES, 0);
     let is_excused = || {
-        let (archive, all) = (folder.archive(), folder.archive().histories().unwrap());
+        let archive = folder.archive();
+        let all = folder.archive().histories().unwrap();
         match archive.verify_among(&all[0], &all) {
             Ok(Verdict::WithoutBase) => true,
             Err(BackupError::NoBase(_)) => false,

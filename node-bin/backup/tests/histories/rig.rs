@@ -61,7 +61,8 @@ pub(crate) struct Folder {
 impl Folder {
     #[allow(deprecated, reason = "the tests of the server use post-quantum keys")]
     pub(crate) fn new(is_encrypted: bool) -> Folder {
-        let (dir, key) = (tempfile::tempdir().unwrap(), x25519::Identity::generate());
+        let dir = tempfile::tempdir().unwrap();
+        let key = x25519::Identity::generate();
         fs::create_dir(dir.path().join("bucket")).unwrap();
         fs::write(dir.path().join("key"), key.to_string().expose_secret()).unwrap();
         let keys = [x25519::Identity::generate(), key].map(|key| key.to_public().to_string());
@@ -152,7 +153,8 @@ fn open(disk: MemoryDisk, config: StoreConfig) -> Store {
 fn state(reader: &Reader) -> String {
     let all = request::all_keys();
     let keys = reader.range(&all).unwrap().kvs;
-    let (auth, leases) = (reader.auth(), reader.leases());
+    let auth = reader.auth();
+    let leases = reader.leases();
     let mut leases: Vec<_> = leases
         .read()
         .iter()
@@ -179,7 +181,9 @@ fn state(reader: &Reader) -> String {
         .map(|own| (&own.key, &own.value, own.mod_revision, own.lease))
         .collect();
     let (hash, revision) = reader.hash_kv(0).unwrap();
-    let (hash, compacted, is_on) = (hash.hash, hash.compact_revision, auth.enabled());
+    let compacted = hash.compact_revision;
+    let is_on = auth.enabled();
+    let hash = hash.hash;
     format!(
         "{revision} {compacted} {hash} {keys:?} {leases:?} {is_on} {users:?} {roles:?} {members:?} {alarms:?}"
     )
@@ -273,11 +277,9 @@ impl Member {
             recorder: SharedRecorder::new(recorder),
         };
         let sender = Sender::new(destination, &self.store, options);
-        let (queue, stop, applied) = (
-            sender.queue(),
-            CancellationToken::new(),
-            self.applied.clone(),
-        );
+        let queue = sender.queue();
+        let stop = CancellationToken::new();
+        let applied = self.applied.clone();
         let read_index = move || std::future::ready(Ok::<_, Infallible>(applied.load(SeqCst)));
         let task = tokio::spawn(sender.run(read_index, stop.clone()));
         self.sending = Some(Sending {
@@ -291,10 +293,12 @@ impl Member {
     /// Opens its database again with other settings.
     pub(crate) fn reconfigure(&mut self, rules: ApplyRules) {
         self.store.flush().unwrap();
-        let (mut file, mut config) = (Vec::new(), StoreConfig::new("member"));
+        let mut file = Vec::new();
+        let mut config = StoreConfig::new("member");
         self.store.image().unwrap().write_to(&mut file).unwrap();
         rules.configure(&mut config);
-        (self.store, self.rules) = (open(MemoryDisk::new(file), config), rules);
+        self.store = open(MemoryDisk::new(file), config);
+        self.rules = rules;
     }
 
     pub(crate) async fn stop(&mut self) {
@@ -367,7 +371,8 @@ impl Member {
     /// Applies `data`, but gives the sender `logged`, as a damaged member would.
     pub(crate) fn apply_as(&mut self, kind: EntryType, data: Bytes, logged: Bytes) {
         let index = self.store.applied().0 + 1;
-        let (entry_type, term) = (kind as i32, 1);
+        let entry_type = kind as i32;
+        let term = 1;
         let entry = [Entry {
             entry_type,
             term,

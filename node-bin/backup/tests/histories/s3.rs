@@ -58,7 +58,8 @@ fn small() -> Member {
 
 /// Its base has two parts.
 fn large() -> Member {
-    let (mut member, mut value) = (small(), vec![0; 8_500_000]);
+    let mut member = small();
+    let mut value = vec![0; 8_500_000];
     SmallRng::seed_from_u64(1).fill_bytes(&mut value);
     member.request("", Change::Put(request::put("large", value)));
     member
@@ -95,7 +96,8 @@ fn needs_checksum(request: &Request) -> Option<Answer> {
 
 #[tokio::test]
 async fn aws_has_object_lock_conflicts_and_a_policy_for_encryption() {
-    let (service, mut conflicts) = (Arc::<StandIn>::default(), 2);
+    let service = Arc::<StandIn>::default();
+    let mut conflicts = 2;
     service.behave(move |request| {
         let creates = request.query.contains_key("uploads") || request.has(CONDITION);
         let key = request.header(&format!("{ENCRYPTION}-aws-kms-key-id"));
@@ -118,7 +120,8 @@ async fn aws_has_object_lock_conflicts_and_a_policy_for_encryption() {
 
 #[tokio::test]
 async fn a_failing_first_base_does_not_hold_up_the_copy_for_the_next_history() {
-    let (service, mut member) = (Arc::<StandIn>::default(), small());
+    let service = Arc::<StandIn>::default();
+    let mut member = small();
     service
         .behave(|request| (request.path.contains("/base/")).then(|| refusal(403, "AccessDenied")));
     member.speed = 20;
@@ -142,7 +145,8 @@ async fn a_failing_first_base_does_not_hold_up_the_copy_for_the_next_history() {
 
 #[tokio::test]
 async fn a_first_base_that_was_set_aside_is_stored_even_if_no_later_base_can_be_taken() {
-    let (service, mut member) = (Arc::<StandIn>::default(), small());
+    let service = Arc::<StandIn>::default();
+    let mut member = small();
     service
         .behave(|request| (request.path.contains("/base/")).then(|| refusal(403, "AccessDenied")));
     member.speed = 20;
@@ -169,7 +173,8 @@ fn has_base(service: &Arc<StandIn>) -> bool {
 
 #[tokio::test]
 async fn gcs_and_some_versions_of_ceph_ignore_the_condition_and_gcs_limits_the_rate() {
-    let (service, mut limit) = (Arc::<StandIn>::default(), one_write_a_second("SlowDown"));
+    let service = Arc::<StandIn>::default();
+    let mut limit = one_write_a_second("SlowDown");
     service.behave(move |request| {
         request.headers.remove(CONDITION);
         limit(request)
@@ -179,10 +184,8 @@ async fn gcs_and_some_versions_of_ceph_ignore_the_condition_and_gcs_limits_the_r
 
 #[tokio::test]
 async fn r2_limits_the_rate_and_refuses_the_checksum_of_a_part() {
-    let (service, mut limit) = (
-        Arc::<StandIn>::default(),
-        one_write_a_second("TooManyRequests"),
-    );
+    let service = Arc::<StandIn>::default();
+    let mut limit = one_write_a_second("TooManyRequests");
     service.behave(
         move |request| match request.query.contains_key("partNumber") {
             true => request
@@ -213,7 +216,8 @@ async fn b2_refuses_the_condition_and_either_needs_the_checksum_or_refuses_it() 
 
 #[tokio::test]
 async fn an_error_that_passes_takes_no_header_away() {
-    let (service, mut member) = (Arc::<StandIn>::default(), small());
+    let service = Arc::<StandIn>::default();
+    let mut member = small();
     let mut errors = vec![
         (400, "RequestTimeout"),
         (400, "ExpiredToken"),
@@ -258,10 +262,8 @@ async fn a_bucket_in_the_name_of_the_host_is_read_with_the_settings_that_wrote_i
         (false, "backups.s3.test", "", "etcd/"),
         (false, "backups.s3.test", "false", "etcd/"),
     ] {
-        let (service, endpoint) = (
-            StandIn::with_virtual_hosts(has_virtual_hosts),
-            format!("http://{host}"),
-        );
+        let service = StandIn::with_virtual_hosts(has_virtual_hosts);
+        let endpoint = format!("http://{host}");
         let style = [
             ("AWS_ENDPOINT_URL", &endpoint[..]),
             ("AWS_VIRTUAL_HOSTED_STYLE_REQUEST", setting),
@@ -287,11 +289,9 @@ async fn a_bucket_in_the_name_of_the_host_is_read_with_the_settings_that_wrote_i
 
 #[tokio::test]
 async fn a_missing_file_of_keys_is_reported_until_it_comes() {
-    let (dir, service, mut member) = (
-        tempfile::tempdir().unwrap(),
-        Arc::<StandIn>::default(),
-        small(),
-    );
+    let dir = tempfile::tempdir().unwrap();
+    let service = Arc::<StandIn>::default();
+    let mut member = small();
     let file = dir.path().join("late").display().to_string();
     start(
         &mut member,

@@ -16,9 +16,11 @@ fn exported(folder: &Folder) -> (u64, String) {
 
 #[tokio::test]
 async fn nothing_is_covered_without_a_base_and_a_corrupt_member_makes_none() {
-    let (folder, mut member) = (Folder::new(false), Member::new(1, RULES, 0));
+    let folder = Folder::new(false);
+    let mut member = Member::new(1, RULES, 0);
     let alarm = |action: AlarmAction| {
-        let (action, alarm) = (action as i32, AlarmType::Corrupt as i32);
+        let action = action as i32;
+        let alarm = AlarmType::Corrupt as i32;
         Request::Alarm(AlarmRequest {
             action,
             member_id: 1,
@@ -42,11 +44,13 @@ async fn nothing_is_covered_without_a_base_and_a_corrupt_member_makes_none() {
 
 #[tokio::test]
 async fn the_coverage_stands_still_while_the_bucket_fails() {
-    let (folder, mut member) = (Folder::new(true), Member::new(1, RULES, 0));
+    let folder = Folder::new(true);
+    let mut member = Member::new(1, RULES, 0);
     member.start(&folder);
     member.covered().await;
     let id = folder.newest().id;
-    let (log, aside) = (folder.path(format!("{id}/log")), folder.path("aside"));
+    let log = folder.path(format!("{id}/log"));
+    let aside = folder.path("aside");
     fs::rename(&log, &aside).unwrap();
     fs::write(&log, "no directory").unwrap();
     member.put("late");
@@ -61,7 +65,8 @@ async fn the_coverage_stands_still_while_the_bucket_fails() {
 
 #[tokio::test]
 async fn a_history_goes_on_after_its_folder_was_away() {
-    let (folder, mut member) = (Folder::new(false), Member::new(1, RULES, 0));
+    let folder = Folder::new(false);
+    let mut member = Member::new(1, RULES, 0);
     member.start(&folder);
     member.covered().await;
     let aside = folder.key().with_file_name("aside");
@@ -76,7 +81,8 @@ async fn a_history_goes_on_after_its_folder_was_away() {
 
 #[tokio::test]
 async fn a_new_history_begins_when_the_folder_was_emptied() {
-    let (folder, mut member) = (Folder::new(false), Member::new(1, RULES, 0));
+    let folder = Folder::new(false);
+    let mut member = Member::new(1, RULES, 0);
     member.start(&folder);
     member.covered().await;
     fs::rename(folder.path(folder.newest().id), folder.path("aside")).unwrap();
@@ -88,7 +94,8 @@ async fn a_new_history_begins_when_the_folder_was_emptied() {
 
 /// A member with a base, whose next one is not due by age before a test gives up.
 async fn covered_for_long() -> (Folder, Member) {
-    let (folder, mut member) = (Folder::new(false), Member::new(1, RULES, 0));
+    let folder = Folder::new(false);
+    let mut member = Member::new(1, RULES, 0);
     member.speed = 300;
     member.start(&folder);
     member.covered().await;
@@ -111,7 +118,8 @@ async fn an_idle_member_notices_that_the_folder_was_emptied() {
 #[tokio::test]
 async fn a_base_follows_when_a_failed_confirmation_has_hidden_a_loss() {
     let (folder, member) = covered_for_long().await;
-    let (id, aside) = (folder.newest().id, folder.key().with_file_name("aside"));
+    let id = folder.newest().id;
+    let aside = folder.key().with_file_name("aside");
     fs::rename(folder.path(""), &aside).unwrap();
     until("failing", || member.failures("bucket") > 0.0).await;
     // This is left if the folder was emptied, and only the response to `info` was lost.
@@ -125,7 +133,8 @@ async fn a_base_follows_when_a_failed_confirmation_has_hidden_a_loss() {
 
 #[tokio::test]
 async fn a_copy_that_was_discarded_in_an_outage_does_not_delay_the_next_base() {
-    let (folder, mut member) = (Folder::new(false), Member::new(1, RULES, 0));
+    let folder = Folder::new(false);
+    let mut member = Member::new(1, RULES, 0);
     // The pause between two copies is longer than a test waits.
     member.speed = 5;
     member.start(&folder);
@@ -142,7 +151,8 @@ async fn a_copy_that_was_discarded_in_an_outage_does_not_delay_the_next_base() {
 
 #[tokio::test]
 async fn a_full_queue_is_dropped_and_a_new_history_follows() {
-    let (folder, mut member) = (Folder::new(false), Member::new(1, RULES, 0));
+    let folder = Folder::new(false);
+    let mut member = Member::new(1, RULES, 0);
     member.start(&folder);
     member.covered().await;
     let first = folder.newest().id;

@@ -19,7 +19,8 @@ const YEAR: f64 = 365.0 * 86_400.0;
 /// Checks the validity period at the time `at`. Returns `None` if the certificate is valid and does not expire soon.
 /// Otherwise returns the level, a text such as "expires in 3 days", and `[seconds left, warning threshold]`.
 fn judge(lifetime: Lifetime, at: f64) -> Option<(Level, String, [f64; 2])> {
-    let (left, life) = (lifetime.end - at, lifetime.end - lifetime.begin);
+    let left = lifetime.end - at;
+    let life = lifetime.end - lifetime.begin;
     let limit = (life * limits::LIFE_SHARE).min(YEAR);
     let urgent = (life * limits::LIFE_SHARE_PROBLEM).min(limits::CERTIFICATE);
     let (is_problem, state) = match left {
@@ -67,7 +68,8 @@ pub(super) fn certificate(cluster: &Cluster, notes: &mut Notes) {
         let mut all = details.now.certificates.clone();
         all.extend(details.shown.clone());
         if let Some(left) = member.certificate_left.filter(|left| left.is_finite()) {
-            let (begin, end) = (context.at + left.min(YEAR) - YEAR, context.at + left);
+            let begin = context.at + left.min(YEAR) - YEAR;
+            let end = context.at + left;
             all.entry("cert-file".into())
                 .or_insert(Lifetime { begin, end });
         }

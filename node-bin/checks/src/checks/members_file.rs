@@ -9,7 +9,8 @@ use crate::{
 };
 
 pub(super) fn differs(cluster: &Cluster, notes: &mut Notes) {
-    let (context, mut told) = (notes.context, Vec::new());
+    let context = notes.context;
+    let mut told = Vec::new();
     for member in cluster.started() {
         let Some(blocker @ [reason, name]) = &context.of(member).now.list_blocker else {
             continue;

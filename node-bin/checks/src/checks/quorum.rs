@@ -48,7 +48,8 @@ fn rescue(finding: &mut Finding, cluster: &Cluster) {
 }
 
 pub(super) fn quorum(cluster: &Cluster, notes: &mut Notes) {
-    let (voters, majority) = (cluster.voters().count(), cluster.majority());
+    let voters = cluster.voters().count();
+    let majority = cluster.majority();
     let context = notes.context;
     let works = |voter: &&Member| context.works(cluster, voter);
     let working = cluster.voters().filter(works).count();
@@ -72,10 +73,8 @@ pub(super) fn quorum(cluster: &Cluster, notes: &mut Notes) {
         let silent = missing
             .iter()
             .filter(|voter| !voter.is_unstarted && !voter.answers());
-        let (may_live, missing) = (
-            silent.count() >= majority,
-            list(missing.iter().map(|member| &member.name)),
-        );
+        let may_live = silent.count() >= majority;
+        let missing = list(missing.iter().map(|member| &member.name));
         let says = match may_live {
             true => {
                 "no quorum is reachable from here, and the members that respond cannot accept writes"

@@ -142,7 +142,8 @@ pub(super) fn one_slow(cluster: &Cluster, notes: &mut Notes) {
         }
         // A single spike can skew a mean, so also require the histogram's tail latency to be high.
         let outlier = |measure: &dyn Fn(&Member) -> Option<f64>, tail: Option<f64>, floor: f64| {
-            let (own, others) = (measure(member)?, elsewhere(cluster, member, measure)?);
+            let own = measure(member)?;
+            let others = elsewhere(cluster, member, measure)?;
             let limit = floor.max(limits::OUTLIER * others);
             (own > limit && tail? >= floor).then_some((own, others, limit))
         };
@@ -212,7 +213,8 @@ pub(super) fn one_slow(cluster: &Cluster, notes: &mut Notes) {
 pub(super) fn behind(cluster: &Cluster, notes: &mut Notes) {
     notes.each(cluster, |notes, member| {
         let window = member.window()?;
-        let (lag, progress) = (cluster.lag(member)?, window.growth(|at| at.applied)?);
+        let lag = cluster.lag(member)?;
+        let progress = window.growth(|at| at.applied)?;
         let earlier_lag = cluster.highest(|any| any.before.as_ref())? - window.before.applied?;
         // A member cannot make progress without a leader, which the `leader` check reports.
         if member.is_learner

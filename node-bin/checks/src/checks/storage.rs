@@ -154,7 +154,8 @@ fn different_hashes(cluster: &Cluster, notes: &mut Notes) {
 pub(super) fn quota(cluster: &Cluster, notes: &mut Notes) {
     notes.each(cluster, |notes, member| {
         let now = member.now.as_ref()?;
-        let (used, quota) = (now.size?, now.quota?);
+        let used = now.size?;
+        let quota = now.quota?;
         let share = used / quota;
         if quota > 0.0 && share > limits::QUOTA {
             let context = notes.context;
@@ -180,7 +181,8 @@ pub(super) fn quota(cluster: &Cluster, notes: &mut Notes) {
 pub(super) fn free(cluster: &Cluster, notes: &mut Notes) {
     notes.each(cluster, |notes, member| {
         let now = member.now.as_ref()?;
-        let (whole, free) = (now.size?, now.size? - now.size_in_use?);
+        let whole = now.size?;
+        let free = now.size? - now.size_in_use?;
         if free > limits::FREE_BYTES && free / whole > limits::FREE_SHARE {
             let (level, step) = match now.kind {
                 _ if frees_space(notes.context, member) => {

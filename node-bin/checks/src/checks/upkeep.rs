@@ -161,7 +161,9 @@ pub(super) fn backup(cluster: &Cluster, notes: &mut Notes) {
     if continuous_backup(cluster, notes) {
         return;
     }
-    let (mut is_recent, mut watched, mut undated) = (false, f64::INFINITY, Vec::new());
+    let mut is_recent = false;
+    let mut watched = f64::INFINITY;
+    let mut undated = Vec::new();
     notes.each(cluster, |_, member| {
         let (backups, uptime) = member.value(|now| now.backups.zip(now.uptime()))?;
         let new = member

@@ -157,7 +157,8 @@ fn context() -> Context {
 #[test]
 fn advice_fits_what_a_member_does_and_what_is_known() {
     for (at, (fault, expected, text)) in CASES.iter().enumerate() {
-        let (mut cluster, mut context) = (healthy(), context());
+        let mut cluster = healthy();
+        let mut context = context();
         fault(&mut cluster, &mut context);
         context.weigh_silence(&mut cluster);
         let report = examine_in(&cluster, &context, |_| true);
@@ -193,7 +194,8 @@ fn a_leader_may_stop_only_if_the_others_can_elect_one() {
         (|c, x| exchange(c, x, 100), 2, Answer::Yes),
     ];
     for (fault, at, answer) in cases {
-        let (mut cluster, mut context) = (healthy(), context());
+        let mut cluster = healthy();
+        let mut context = context();
         fault(&mut cluster, &mut context);
         let restart = may_restart_in(&cluster, &context, &cluster.members[at]);
         assert_eq!(restart.answer, answer, "{restart:?}");

@@ -99,7 +99,8 @@ impl Running {
     /// Tries to transfer leadership to each voter in turn, best candidate first. Returns the new leader, or `None` if
     /// no voter is connected.
     async fn move_to_successor(&self) -> Result<Option<MemberId>, MemberError> {
-        let (member, mut declined) = (&self.member, Vec::new());
+        let member = &self.member;
+        let mut declined = Vec::new();
         while let Some(to) = member.node.successor(&declined).await {
             let mut moving = pin!(async {
                 // If the target fails during the election, another member wins it.

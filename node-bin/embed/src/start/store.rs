@@ -282,7 +282,8 @@ fn log_quota(bytes: i64) {
 /// Defragments the database if that frees at least `threshold` bytes (etcd: etcdserver/bootstrap.go,
 /// `maybeDefragBackend`).
 fn defragment(reader: &Reader, threshold: u64) {
-    let (size, in_use) = (reader.size(), reader.size_in_use());
+    let size = reader.size();
+    let in_use = reader.size_in_use();
     if size.saturating_sub(in_use) < threshold {
         tracing::info!(
             current_db_size_bytes = size,

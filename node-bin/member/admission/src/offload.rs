@@ -182,7 +182,8 @@ impl Offload {
             Err(CallError::Member(MemberError::Apply(ApplyError::Interrupted))) => {}
             outcome => return outcome,
         }
-        let (disk, reader) = (self.disk.clone(), reader.clone());
+        let disk = self.disk.clone();
+        let reader = reader.clone();
         let places = Arc::clone(&self.long_reads);
         let long = self.serve(async move {
             let _turn = turn.await?;
@@ -215,7 +216,8 @@ impl DiskThreads {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, CallError> {
-        let (pool, permits) = (self.pool.clone(), Arc::clone(&self.permits));
+        let pool = self.pool.clone();
+        let permits = Arc::clone(&self.permits);
         // The thread owns the permit, because it may stay blocked after the request is cancelled.
         let start = move |permit: OwnedSemaphorePermit| {
             joined(pool.spawn_blocking(move || {
@@ -244,7 +246,8 @@ impl DiskThreads {
         read: Arc<impl Fn(&Reader) -> Result<T, ApplyError> + Send + Sync + 'static>,
     ) -> Result<T, CallError> {
         let caller = Arc::new(());
-        let (waits, seen) = (Arc::downgrade(&caller), AtomicUsize::new(0));
+        let waits = Arc::downgrade(&caller);
+        let seen = AtomicUsize::new(0);
         let reader = reader.paced(Pace::new(move |bytes| {
             let seen = seen.fetch_add(bytes, Relaxed).saturating_add(bytes);
             waits.strong_count() > 0 && seen <= bytes_max
@@ -371,8 +374,9 @@ mod tests {
         let released = Arc::new(parking_lot::Mutex::new(released));
         let reader = large.reader();
         let long = || {
-            let (running, released, range) =
-                (running.clone(), Arc::clone(&released), large_range.clone());
+            let running = running.clone();
+            let released = Arc::clone(&released);
+            let range = large_range.clone();
             offload.read(&reader, move |reader| {
                 let found = reader.range(&range)?;
                 running.send(()).unwrap();
@@ -401,10 +405,8 @@ mod tests {
     async fn reads_that_hang_leave_threads_for_computations() {
         let offload = Offload::start().unwrap();
         let threads = offload.disk.permits.available_permits();
-        let (disk, begun) = (
-            Arc::new(parking_lot::RwLock::new(())),
-            Arc::new(AtomicUsize::new(0)),
-        );
+        let disk = Arc::new(parking_lot::RwLock::new(()));
+        let begun = Arc::new(AtomicUsize::new(0));
         let (release, released) = mpsc::channel::<()>();
         let (locked, is_locked) = mpsc::channel();
         let hanging = Arc::clone(&disk);
@@ -417,7 +419,8 @@ mod tests {
         is_locked.recv().unwrap();
         // Each caller gives up, as clients with a deadline do.
         for caller in 1..=10 * threads {
-            let (disk, count) = (Arc::clone(&disk), Arc::clone(&begun));
+            let disk = Arc::clone(&disk);
+            let count = Arc::clone(&begun);
             let read = offload.disk().try_run(move || {
                 count.fetch_add(1, Relaxed);
                 drop(disk.read());
@@ -478,7 +481,8 @@ mod tests {
             let mut fields = stat.rsplit_once(") ").unwrap().1.split(' ');
             fields.nth(16).unwrap().parse::<i32>().unwrap()
         };
-        let (offload, normal) = (Offload::start().unwrap(), niceness());
+        let offload = Offload::start().unwrap();
+        let normal = niceness();
         let both = |_| async {
             let bulk = offload.bulk().try_run(niceness).await.unwrap();
             (bulk, offload.disk().try_run(niceness).await.unwrap())

@@ -87,7 +87,8 @@ impl JwtTokens {
             Some(text) => duration::parse(text).ok_or(format!("invalid ttl {text:?}"))?,
             None => TTL_DEFAULT,
         };
-        let (private, public) = (file("priv-key")?, file("pub-key")?);
+        let private = file("priv-key")?;
+        let public = file("pub-key")?;
         let name = option("sign-method").ok_or("sign-method is missing")?;
         let method =
             SigningMethod::find(name).ok_or(format!("sign-method {name:?} is not supported"))?;

@@ -84,7 +84,8 @@ mod tests {
     #[tokio::test]
     async fn a_password_matches_its_hash() {
         use base64::{Engine, engine::general_purpose::STANDARD};
-        let (offload, passwords) = (Offload::start().unwrap(), passwords());
+        let offload = Offload::start().unwrap();
+        let passwords = passwords();
         let hashed = passwords.hash(&offload, "secret".into()).await.unwrap();
         assert_ne!(
             hashed,
@@ -104,7 +105,8 @@ mod tests {
 
     #[tokio::test]
     async fn hashing_does_not_block_the_runtime() {
-        let (offload, passwords) = (Offload::start().unwrap(), passwords());
+        let offload = Offload::start().unwrap();
+        let passwords = passwords();
         let mut hashing = std::pin::pin!(passwords.hash(&offload, "secret".into()));
         let mut yields = 0;
         let hashed = loop {
@@ -124,7 +126,8 @@ mod tests {
         let places = passwords.places.available_permits();
         let all = passwords.places.acquire_many(places as u32).await.unwrap();
         let wait = |_| {
-            let (offload, passwords) = (Arc::clone(&offload), Arc::clone(&passwords));
+            let offload = Arc::clone(&offload);
+            let passwords = Arc::clone(&passwords);
             tokio::spawn(async move { passwords.hash(&offload, "x".into()).await })
         };
         let waiting: Vec<_> = (0..WAITING_MAX).map(wait).collect();

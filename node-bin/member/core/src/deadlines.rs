@@ -98,7 +98,8 @@ mod tests {
     /// Runs a call that `takes` some time and has a `limit`. Returns whether it finished, and when the wait ended. The
     /// ticks start 100 ms before the call and stop after `ticks`. All times are in ms.
     async fn outcome(ticks: u64, takes: u64, limit: u64) -> (bool, u128) {
-        let (deadlines, ms) = (Deadlines::default(), Duration::from_millis);
+        let deadlines = Deadlines::default();
+        let ms = Duration::from_millis;
         deadlines.wanted.notify_one();
         let call = async {
             sleep(ms(100)).await;

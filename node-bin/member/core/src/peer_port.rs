@@ -88,11 +88,15 @@ impl PeerSecurity {
     ) {
         let urls = &member.config.listen_peer_urls;
         for (listener, url) in listeners.into_iter().zip(urls) {
-            let (answering, callers, calls) = (member.clone(), Handle::current(), tasks.clone());
+            let answering = member.clone();
+            let callers = Handle::current();
+            let calls = tasks.clone();
             let more = more.clone();
             let fallback = move |request: Request<_>| {
                 let is_brief = endpoints::is_brief(request.uri().path());
-                let (member, callers, calls) = (answering.clone(), callers.clone(), calls.clone());
+                let member = answering.clone();
+                let callers = callers.clone();
+                let calls = calls.clone();
                 let added = more
                     .as_ref()
                     .and_then(|more| more(request.method(), request.uri().path()));
@@ -112,7 +116,8 @@ impl PeerSecurity {
                     response.unwrap_or_else(failed).map(PeerBody::from)
                 }
             };
-            let (transport, stop) = (member.transport.clone(), stop.clone());
+            let transport = member.transport.clone();
+            let stop = stop.clone();
             match &self.tls {
                 Some(tls) if url.is_secure() => {
                     let acceptor = TlsAcceptor::new(listener, tls.clone());

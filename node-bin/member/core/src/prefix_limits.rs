@@ -129,7 +129,8 @@ impl PrefixLimits {
                 let counted = limit.bytes.load(Relaxed);
                 let prefix = limit.prefix.clone().into_bytes();
                 let sum = backend.offload().read(backend.reader(), move |reader| {
-                    let (mut sum, end) = (0, prefix_end(&prefix));
+                    let mut sum = 0;
+                    let end = prefix_end(&prefix);
                     let keys = KeyInterval::new(&prefix, &end);
                     reader.each_size(keys, &mut |_, bytes| sum += bytes)?;
                     Ok::<u64, _>(sum)

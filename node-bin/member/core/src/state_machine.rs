@@ -139,7 +139,8 @@ impl KvStateMachine {
     /// Syncs the transport's peers with the store's member list. Existing streams stay open, because after a snapshot
     /// they already carry the leader's next entries.
     fn connect_members(&self) {
-        let (members, peers) = (self.store.reader().members(), self.transport.peers());
+        let members = self.store.reader().members();
+        let peers = self.transport.peers();
         for gone in peers
             .iter()
             .filter(|id| members.iter().all(|member| member.id != **id))

@@ -205,7 +205,8 @@ impl ClusterClient {
 
     /// Returns the members that match this member's name and peer URLs. An added member has no name until it starts.
     pub(super) async fn matching(&self, members: &[Member]) -> Result<Vec<Member>, HealError> {
-        let (mut members, config) = (members.to_vec(), self.config.clone());
+        let mut members = members.to_vec();
+        let config = self.config.clone();
         let own = url::strings(&config.advertise_peer_urls);
         let is_own = move |member: &Member| {
             (member.name == config.name || (member.name.is_empty() && !has_started(member)))
@@ -237,10 +238,8 @@ impl ClusterClient {
             .first()
             .is_some_and(|first| first.leader.0 != 0)
         {
-            let (url, request) = (
-                &view.answers[0].url,
-                MemberListRequest { linearizable: true },
-            );
+            let url = &view.answers[0].url;
+            let request = MemberListRequest { linearizable: true };
             let listed = self.call(url, request, self.config.request_timeout()).await;
             if let Ok(listed) = listed.map_err(|refusal| view.refusal = Some(refusal)) {
                 let member = |member: kvstore::pb::etcdserverpb::Member| Member {
@@ -303,7 +302,8 @@ impl ClusterClient {
         record: &HealingRecord,
     ) -> Result<(), ChangeError> {
         self.clear_alarms(view, MemberId(record.old_id)).await?;
-        let (peer_urls, is_learner) = (record.peer_urls.clone(), true);
+        let peer_urls = record.peer_urls.clone();
+        let is_learner = true;
         (self
             .change(
                 view,
@@ -361,7 +361,8 @@ impl ClusterClient {
             text: format!("{url}: {error}"),
         };
         let mut config = node_client::Config::new("");
-        (config.endpoints, config.tls) = (vec![url.into()], self.settings.tls.clone());
+        config.endpoints = vec![url.into()];
+        config.tls = self.settings.tls.clone();
         let flags = InitialCluster::parse(&self.config.initial_cluster).unwrap_or_default();
         let is_trusted = may_get_password(
             url,
@@ -372,7 +373,8 @@ impl ClusterClient {
             config.user = user(&self.settings).map_err(|error| refusal(true, &error))?;
         }
         config.connector = self.network.clone();
-        (config.dial_timeout, config.timeout) = (self.dial_timeout, self.dial_timeout + within);
+        config.timeout = self.dial_timeout + within;
+        config.dial_timeout = self.dial_timeout;
         let client = Client::new(config).map_err(|error| refusal(false, &error))?;
         let response = client.with_patience(Duration::ZERO).call(request).await;
         let way_out = match is_trusted || self.settings.user_file.is_none() {

@@ -81,7 +81,8 @@ impl Healer {
         finding: Option<Finding>,
         listeners: Vec<PeerListener>,
     ) -> Result<Config, HealError> {
-        let (mode, data) = (self.mode(), finding.map_or(Data::Empty, Data::Damaged));
+        let mode = self.mode();
+        let data = finding.map_or(Data::Empty, Data::Damaged);
         let plan = mode.plan(data, listeners, |_, _| {
             Err("--self-heal cannot restore a snapshot file".into())
         });

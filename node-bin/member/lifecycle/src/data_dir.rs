@@ -442,7 +442,8 @@ mod tests {
     #[test]
     fn all_old_files_are_kept_even_if_the_clock_repeats() {
         let root = tempfile::tempdir().unwrap();
-        let (data, log) = (root.path().join("data"), root.path().join("log"));
+        let data = root.path().join("data");
+        let log = root.path().join("log");
         let flags = [
             format!("--data-dir={}", data.display()),
             format!("--wal-dir={}", log.display()),

@@ -20,7 +20,8 @@ const HASH_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) async fn catch_up(cx: &Context, member: &RunningMember) -> bool {
     let speed = cx.config.upkeep_speed;
     cx.set_status("learning", "catching up as a learner");
-    let (mut since, mut pause) = (Instant::now(), PAUSES.0);
+    let mut since = Instant::now();
+    let mut pause = PAUSES.0;
     loop {
         if member.try_linearizable().await.is_err() {
             since = Instant::now();

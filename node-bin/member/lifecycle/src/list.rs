@@ -63,7 +63,8 @@ pub(super) struct MemberList(pub Vec<ListedMember>);
 impl MemberList {
     /// Parses `name=URL` entries that are separated by commas or line breaks. `#` starts a comment.
     pub(super) fn parse(text: &str) -> Result<MemberList, String> {
-        let (mut members, mut seen) = (Vec::<ListedMember>::new(), BTreeSet::new());
+        let mut members = Vec::<ListedMember>::new();
+        let mut seen = BTreeSet::new();
         let text = text.replace("\r\n", "\n").replace('\r', "\n");
         for (number, line) in (1..).zip(text.lines()) {
             // If files have been concatenated, each of them may start with a byte order mark.
@@ -123,7 +124,8 @@ fn parse_entry(entry: &str) -> Option<(&str, String)> {
     let (name, url) = entry
         .split_once('=')
         .filter(|_| !entry.contains(char::REPLACEMENT_CHARACTER))?;
-    let (name, url) = (name.trim(), url.trim().parse::<Url>().ok()?.to_string());
+    let name = name.trim();
+    let url = url.trim().parse::<Url>().ok()?.to_string();
     let is_name = !name.is_empty() && !name.contains(char::is_control);
     (is_name && PeerUrl::parse(&url).is_ok()).then_some((name, url))
 }

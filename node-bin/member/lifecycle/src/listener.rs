@@ -127,7 +127,8 @@ impl PassiveListener {
     }
 
     async fn head(&self, accepted: Accepted) -> Option<Vec<u8>> {
-        let (mut io, mut head) = (accepted.handshake.await.ok()?, Vec::with_capacity(1024));
+        let mut io = accepted.handshake.await.ok()?;
+        let mut head = Vec::with_capacity(1024);
         while !head.ends_with(b"\r\n\r\n") {
             if head.len() > HEAD_BYTES_MAX || io.read_buf(&mut head).await.ok()? == 0 {
                 return None;
@@ -182,9 +183,7 @@ fn caller(head: &[u8]) -> Option<StreamRequest> {
     let headers = headers(head)?;
     let headers = Headers::new(&headers);
     let urls = Some(headers.peer_urls()).filter(|urls| !urls.is_empty())?;
-    let (cluster, to) = (
-        headers.cluster_id()?.parse().ok()?,
-        headers.raft_to()?.parse().ok()?,
-    );
+    let cluster = headers.cluster_id()?.parse().ok()?;
+    let to = headers.raft_to()?.parse().ok()?;
     Some(StreamRequest { cluster, to, urls })
 }

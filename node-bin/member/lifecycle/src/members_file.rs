@@ -109,7 +109,8 @@ impl MembersFile {
         plan: &BootPlan,
         mut stored: StoredMember,
     ) -> Result<Option<Data>, HealError> {
-        let (dir, id) = (&self.cx.dir, stored.ids.node_id);
+        let dir = &self.cx.dir;
+        let id = stored.ids.node_id;
         if stored.peer_urls.is_none() {
             let record = dir.run(DataDir::unfinished).await?;
             stored.peer_urls = record
@@ -140,7 +141,9 @@ impl MembersFile {
             let Some(asker) = asker.filter(|_| method == Method::GET) else {
                 return next.as_ref()?(method, path);
             };
-            let (this, member, gate) = (self.clone(), member.clone(), gate.clone());
+            let this = self.clone();
+            let member = member.clone();
+            let gate = gate.clone();
             Some(Box::pin(async move {
                 let list = this.file.current();
                 let report =
@@ -202,7 +205,8 @@ impl MembersFile {
     /// Checks whether a member that appears to have been removed really was, in which case it next waits to be added
     /// again. A rejected Raft request alone proves nothing, because a proxy can also respond with status 403.
     pub(super) async fn confirm_removal(&self, member: &RunningMember) -> Result<Data, HealError> {
-        let (survey, cluster) = (self.survey(member).await, member.ids.cluster_id);
+        let survey = self.survey(member).await;
+        let cluster = member.ids.cluster_id;
         if let Err(error) = survey.check_not_dropped(cluster) {
             self.cx.fence_if_dropped(member.id(), &error).await;
             return Err(error);

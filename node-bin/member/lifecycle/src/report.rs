@@ -135,7 +135,8 @@ impl Report {
         checks: &Mutex<Checks>,
         asker: MemberId,
     ) -> Report {
-        let (config, status) = (&member.config, member.node.status());
+        let config = &member.config;
+        let status = member.node.status();
         let confirming = async {
             member.is_leader().then_some(())?;
             member.try_linearizable().await.ok()?;
@@ -234,7 +235,8 @@ pub(super) struct Survey(pub BTreeMap<String, Response>);
 impl Survey {
     /// Queries every other member, and every other entry in the list.
     pub(super) async fn by_member(member: &RunningMember, list: Option<&MemberList>) -> Survey {
-        let (config, mut survey) = (&member.config, Survey::default());
+        let config = &member.config;
+        let mut survey = Survey::default();
         let listed = list.iter().flat_map(|list| &list.0);
         let listed = listed.filter(|listed| listed.name != config.name);
         let mut urls: BTreeSet<_> = listed.flat_map(|listed| listed.urls.clone()).collect();

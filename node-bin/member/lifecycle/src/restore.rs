@@ -55,12 +55,14 @@ impl Restorer {
         }
         let text = format!("restoring {} ({} bytes)", snapshot.display(), file.0);
         cx.set_status("joining", text);
-        let (restore, path) = (self.restore, snapshot.to_owned());
+        let restore = self.restore;
+        let path = snapshot.to_owned();
         let restored = tokio::task::spawn_blocking(move || restore(&path, &config)).await;
         if let Err(error) = restored.unwrap_or_else(|panic| Err(panic.into())) {
             // If this fails, the next start tries again.
             let _ = cx.dir.run(DataDir::undo_interrupted_restore).await;
-            let (at, error) = (Instant::now(), error.to_string());
+            let at = Instant::now();
+            let error = error.to_string();
             let failed = FailedRestore { at, file, error };
             return Err(self.failed.insert(failed).error.clone());
         }

@@ -65,7 +65,8 @@ async fn promote(
     record: &HealingRecord,
 ) -> Result<(), HealError> {
     let is_verified = learner::catch_up(cx, member).await;
-    let (reader, id) = (&member.reader, member.id());
+    let reader = &member.reader;
+    let id = member.id();
     // Only client ports are used here, so peer TLS is not needed.
     let others = ClusterClient::new(cx, cx.network.clone());
     while member.is_learner() && !record.stays_learner {

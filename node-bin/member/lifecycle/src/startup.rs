@@ -65,7 +65,8 @@ pub(super) async fn run(
     let client = ClusterClient::new(cx, security.connector());
     let listener = &PassiveListener::default();
     let starting = async {
-        let (examined, local) = (cx.examined_files().await?, read_local(cx, data).await?);
+        let examined = cx.examined_files().await?;
+        let local = read_local(cx, data).await?;
         if let Some(finding) = local.finding() {
             tracing::error!(reason = finding.reason, "this member's data is damaged");
         }
@@ -99,10 +100,8 @@ pub(super) async fn run(
 }
 
 async fn read_local(cx: &Context, data: Data) -> Result<Local, HealError> {
-    let (record, owner) = (
-        cx.dir.run(DataDir::unfinished).await?,
-        cx.dir.run(DataDir::owner).await?,
-    );
+    let record = cx.dir.run(DataDir::unfinished).await?;
+    let owner = cx.dir.run(DataDir::owner).await?;
     // With a members file, an interrupted healing is not resumed, because the leader makes the changes.
     let is_resumable = matches!(data, Data::Empty) && !cx.config.has_members_file();
     Ok(Local {
@@ -118,8 +117,10 @@ async fn read_local(cx: &Context, data: Data) -> Result<Local, HealError> {
 
 impl Startup<'_> {
     async fn next_step(&mut self) -> Result<NextStep, HealError> {
-        let (cx, local) = (self.cx, &mut self.local);
-        let (client, listener) = (&self.client, self.listener);
+        let cx = self.cx;
+        let local = &mut self.local;
+        let client = &self.client;
+        let listener = self.listener;
         let peers = match &mut self.observer {
             Observer::SelfHealing(it) => {
                 Peers::SelfHealing(it.observe(local, client, listener).await?)
@@ -205,7 +206,8 @@ impl Startup<'_> {
     async fn prepare_new_cluster(&mut self) -> Result<String, HealError> {
         self.listener.set_report(None);
         self.cx.dir.run(DataDir::clear_for_bootstrap).await?;
-        (self.local.owner, self.examined.0) = (None, Vec::new());
+        self.local.owner = None;
+        self.examined.0 = Vec::new();
         Ok(format!(
             "{}-{:x}",
             self.cx.config.initial_cluster_token,
@@ -238,8 +240,11 @@ impl Startup<'_> {
         ids: Metadata,
         mut members: Vec<Member>,
     ) -> Result<Option<BootPlan>, HealError> {
-        let (dir, local) = (&self.cx.dir, &self.local);
-        let (id, cluster_id, is_healing) = (ids.node_id, ids.cluster_id, local.is_healing);
+        let dir = &self.cx.dir;
+        let local = &self.local;
+        let id = ids.node_id;
+        let cluster_id = ids.cluster_id;
+        let is_healing = local.is_healing;
         if let Observer::MembersFile(_) = self.observer {
             if local.owner != Some(ids) {
                 let old = local.owner.map(|ids| ids.node_id).unwrap_or_default();
@@ -271,7 +276,8 @@ impl Startup<'_> {
     }
 
     async fn heal(&mut self, step: HealStep) -> Result<(), HealError> {
-        let (dir, client) = (&self.cx.dir, &self.client);
+        let dir = &self.cx.dir;
+        let client = &self.client;
         let (step, result) = match step {
             HealStep::AskLeader(request, bytes) => {
                 if request.is_healing && !mem::replace(&mut self.local.is_healing, true) {
@@ -293,8 +299,8 @@ impl Startup<'_> {
                 let permitted = client.check_root(&view).await;
                 if permitted.is_ok() && self.are_files_unchanged().await? {
                     let sizes = view.answers.iter().map(|answer| answer.database_bytes);
-                    let (bytes, old_files) =
-                        (sizes.max().unwrap_or(0), mem::take(&mut self.examined.0));
+                    let bytes = sizes.max().unwrap_or(0);
+                    let old_files = mem::take(&mut self.examined.0);
                     let record =
                         HealingRecord::new((cluster, old), &view.members, self.local.finding());
                     dir.run(move |dir| dir.begin(record, bytes, &old_files))

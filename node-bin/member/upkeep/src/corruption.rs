@@ -118,7 +118,8 @@ pub async fn differing(
     local: MemberId,
     within: Duration,
 ) -> Result<usize, Inconsistent> {
-    let (hashing, start) = (reader.clone(), Instant::now());
+    let hashing = reader.clone();
+    let start = Instant::now();
     let hashed = blocking(move || hashing.hash_kv(0)).await;
     let (own, _) = hashed
         .map_err(|error| Inconsistent::NoHash(local, error.to_string()))?
@@ -133,7 +134,8 @@ pub async fn differing(
 /// unlikely to come between them.
 #[doc(hidden)]
 pub async fn verify(member: &RunningMember, within: Duration) -> Verification {
-    let (reader, members) = (member.reader.clone(), member.reader.members());
+    let reader = member.reader.clone();
+    let members = member.reader.members();
     // At the compaction revision, a member would return the hash that it cached before compacting, or an error. In an
     // idle cluster that would never change, so ask for the current revision instead.
     let revision = Some(reader.revision())
@@ -236,7 +238,8 @@ async fn check_compactions(member: &RunningMember, checked: i64) -> i64 {
     );
     let mut hashes = member.reader.compaction_hashes();
     hashes.retain(|hash| hash.revision > checked);
-    let (mut compared, mut checked) = (0, checked);
+    let mut compared = 0;
+    let mut checked = checked;
     for hash in &hashes {
         compared += 1;
         // The members computed these hashes when they compacted.

@@ -47,7 +47,9 @@ impl FreeSpace {
 
 /// Monitors the disk until the future is dropped.
 pub(super) async fn watch(member: Arc<RunningMember>) {
-    let (mut room, mut measured, mut checked) = (FreeSpace::Ample, None, None);
+    let mut room = FreeSpace::Ample;
+    let mut measured = None;
+    let mut checked = None;
     let mut reclaimed: Option<Instant> = None;
     let mut gauge = Gauge::default();
     loop {
@@ -94,7 +96,8 @@ impl Gauge {
     /// system reports no sizes, a full disk is detected only when a write fails.
     async fn measure(&mut self, member: &RunningMember) -> Option<Space> {
         let running = self.running.get_or_insert_with(|| {
-            let (volume, dir) = (self.volume.take(), member.config.snap_dir());
+            let volume = self.volume.take();
+            let dir = member.config.snap_dir();
             spawn_blocking(move || {
                 let mut volume = volume.unwrap_or_else(|| Volume::of(dir));
                 let space = volume.space(2 * RESERVE_BYTES_MAX).unwrap_or_default();

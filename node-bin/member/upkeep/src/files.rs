@@ -64,7 +64,8 @@ pub async fn rescue(member: &RunningMember, reason: String) -> String {
     if member.node.damage() != Some(Damage::Missing) {
         return reason;
     }
-    let (config, reader) = (member.config.clone(), member.reader.clone());
+    let config = member.config.clone();
+    let reader = member.reader.clone();
     let saving = async {
         // Stopping makes the store commit what it has applied, and prevents further changes.
         member.node.stop().await;
@@ -97,7 +98,8 @@ fn save(config: &Config, reader: &Reader) -> Result<PathBuf, Box<dyn Error + Sen
     RealDisk.create(&marker)?;
     RealDisk.sync_dir(&config.data_dir)?;
     let image = reader.image()?;
-    let (mut file, mut sum) = (SnapshotFile::create(&path)?, Context::new(&SHA256));
+    let mut file = SnapshotFile::create(&path)?;
+    let mut sum = Context::new(&SHA256);
     let mut buffer = vec![0; COPY_BYTES];
     for at in (0..image.bytes()).step_by(COPY_BYTES) {
         let read = image.read(at, &mut buffer)?;

@@ -187,7 +187,8 @@ impl SpaceTask {
             Some(Step::Compact(revision)) => self.compact(revision).await?,
             Some(Step::Disarm(lasted)) if self.disarm(member.id()).await? => {
                 let lasted = Duration::from_secs((lasted / member.config.upkeep_speed).as_secs());
-                let (size, refused_for) = (size(usage.size), duration::format(lasted));
+                let size = size(usage.size);
+                let refused_for = duration::format(lasted);
                 tracing::info!(size, refused_for, "cleared the space alarm");
             }
             Some(Step::Explain) => self.explain(usage).await?,
@@ -273,7 +274,8 @@ impl SpaceTask {
 
     fn shrink(&mut self, reason: &str, usage: SpaceUsage) {
         let quota = self.limits.quota.map(size);
-        let (in_use, free) = (size(usage.in_use), usage.size.saturating_sub(usage.in_use));
+        let in_use = size(usage.in_use);
+        let free = usage.size.saturating_sub(usage.in_use);
         tracing::info!(
             reason,
             size = size(usage.size),
@@ -301,7 +303,8 @@ impl SpaceTask {
             // A snapshot has replaced the database.
             Err(TryRecvError::Closed) => {}
         }
-        let (size, in_use) = (self.member.reader.size(), self.member.reader.size_in_use());
+        let size = self.member.reader.size();
+        let in_use = self.member.reader.size_in_use();
         self.metrics
             .freed
             .increment(running.size.saturating_sub(size));
@@ -349,14 +352,16 @@ impl SpaceTask {
     }
 
     async fn explain(&self, usage: SpaceUsage) -> Result<()> {
-        let (offload, reader) = (&self.member.offload, &self.member.reader);
+        let offload = &self.member.offload;
+        let reader = &self.member.reader;
         let ranked_by = |rank| offload.read(reader, move |reader| largest(reader, rank));
         let (bytes, mut largest) = ranked_by(|sizes| sizes.live_bytes).await?;
         let is_mostly_live = bytes >= usage.in_use / 2;
         if !is_mostly_live {
             (_, largest) = ranked_by(|sizes| sizes.history_bytes).await?;
         }
-        let (live, history) = (size(bytes), size(usage.in_use.saturating_sub(bytes)));
+        let live = size(bytes);
+        let history = size(usage.in_use.saturating_sub(bytes));
         let hint = "run `etcdctl du` for details";
         if is_mostly_live {
             tracing::error!(live, largest, hint, "live data fills the quota");
@@ -382,7 +387,8 @@ impl SpaceTask {
 
     /// Clears the alarms of removed members, and logs the alarms that this member will not clear.
     async fn look_at_others(&mut self, now: Duration) -> Result<()> {
-        let (member, mut staying) = (&self.member, Vec::new());
+        let member = &self.member;
+        let mut staying = Vec::new();
         for id in self.alarmed() {
             if self.limits.auto_defrag && member.reader.is_removed(id) && self.disarm(id).await? {
                 tracing::info!(removed_member_id = %id, "cleared the space alarm of a removed member");

@@ -235,10 +235,8 @@ async fn advance_election(member: Arc<RunningMember>) {
     let config = &member.config;
     let begun = Instant::now();
     loop {
-        let (members, connected) = (
-            member.reader.members().len(),
-            member.transport.active_peers(),
-        );
+        let members = member.reader.members().len();
+        let connected = member.transport.active_peers();
         let enabled = config.initial_election_tick_advance;
         match election::advance(
             enabled,

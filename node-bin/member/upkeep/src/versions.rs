@@ -199,7 +199,8 @@ pub(super) fn cluster_version_changed(
     previous: Option<Version>,
     current: Version,
 ) {
-    let (cluster_id, local_member_id) = (member.ids.cluster_id, member.id());
+    let cluster_id = member.ids.cluster_id;
+    let local_member_id = member.id();
     match previous {
         Some(previous) => {
             tracing::info!(
@@ -252,14 +253,13 @@ pub(super) async fn keep_storage_version(member: Arc<RunningMember>) {
 /// updated when the version change was applied, but older servers also reject a WAL that contains the higher cluster
 /// version.
 async fn update_storage_version(member: &RunningMember) {
-    let (previous, current) = (*member.data_version.lock(), member.reader.cluster_version());
+    let previous = *member.data_version.lock();
+    let current = member.reader.cluster_version();
     let Some(cluster) = current.filter(|_| current != previous) else {
         return;
     };
-    let (stored, due) = (
-        reported_storage_version(previous),
-        reported_storage_version(current),
-    );
+    let stored = reported_storage_version(previous);
+    let due = reported_storage_version(current);
     if let (Some(stored), true) = (stored, stored != due) {
         tracing::info!(
             cluster_version = %cluster, storage_version = %stored,
@@ -314,7 +314,8 @@ mod tests {
             ("3.6.16", "3.5.0", Some("3.5.0"), "3.6.0"),
             ("3.5.35", "3.5.0", Some("3.5.0"), "3.5.0"),
         ] {
-            let (mut membership, mut batch) = (Membership::default(), Batch::default());
+            let mut membership = Membership::default();
+            let mut batch = Batch::default();
             membership.set_cluster_version(v(cluster), &mut batch);
             membership.set_downgrade(target.map(str::to_owned), &mut batch);
             let found = data_version_at_start(v(own), &membership);

@@ -64,7 +64,8 @@ async fn deliver_some(hub: &WatchHub, offload: &Offload) -> Result<bool, MemberE
 
 /// Delivers history to watchers that are behind.
 async fn catch_up(backend: &impl ServerBackend) -> MemberError {
-    let (hub, offload) = (backend.watch_hub(), backend.offload());
+    let hub = backend.watch_hub();
+    let offload = backend.offload();
     loop {
         hub.behind().await;
         let reading = hub.clone();

@@ -154,7 +154,8 @@ impl Hub {
         (watch, revision): (Watch, i64),
         (id, outbox): (i64, Arc<Outbox>),
     ) -> Subscription {
-        let (next, state) = (watch.next_revision(), &mut *self.state.lock());
+        let next = watch.next_revision();
+        let state = &mut *self.state.lock();
         let watcher = Watcher {
             id,
             outbox,
@@ -182,7 +183,8 @@ impl Hub {
         behind: Option<Arc<Outbox>>,
     ) {
         state.numbers += 1;
-        let (number, next) = (state.numbers, watch.next_revision());
+        let number = state.numbers;
+        let next = watch.next_revision();
         let wants_report = Arc::new(Notify::new());
         if watchers.values().any(|watcher| watcher.wants_report) {
             wants_report.notify_one();
@@ -212,7 +214,8 @@ impl Hub {
             && group.only_stream().is_none()
             && let Some(full) = group.watchers.values().find(|it| it.outbox.is_full())
         {
-            let (full, source) = (Arc::clone(&full.outbox), group.source.clone());
+            let full = Arc::clone(&full.outbox);
+            let source = group.source.clone();
             let leaving = group
                 .watchers
                 .extract_if(|_, it| Arc::ptr_eq(&it.outbox, &full));
@@ -288,10 +291,8 @@ impl Hub {
         let state = &mut *self.state.lock();
         self.split(state, number);
         let group = state.groups.get_mut(&number)?;
-        let (revision, has_ended) = (
-            response.header.unwrap_or_default().revision,
-            response.canceled,
-        );
+        let revision = response.header.unwrap_or_default().revision;
+        let has_ended = response.canceled;
         let others = group.watchers.len() - 1;
         (self.joined_events).increment((others * response.events.len()) as u64);
         group.deliver(response);
@@ -400,10 +401,8 @@ impl Group {
                 .map(|kv| kv.mod_revision)
         };
         let oldest = revisions().next();
-        let (revision, is_report) = (
-            response.header.unwrap_or_default().revision,
-            response.watch_id == ALL_WATCHERS,
-        );
+        let revision = response.header.unwrap_or_default().revision;
+        let is_report = response.watch_id == ALL_WATCHERS;
         let whole = encode(response.clone(), in_fragments);
         for watcher in self.watchers.values_mut() {
             let mut id = watcher.id;

@@ -126,7 +126,8 @@ impl Outbox {
         if queue.responses.is_empty() {
             return queue.end.clone().map(Err);
         }
-        let (mut taken, mut bytes) = (Vec::new(), 0);
+        let mut taken = Vec::new();
+        let mut bytes = 0;
         while bytes < WRITE_BYTES
             && let Some(next) = queue.responses.pop_front()
         {

@@ -96,7 +96,8 @@ pub(super) async fn relay(
     if waits {
         cluster = cluster.with_patience(LONG_RETRY_TIME);
     }
-    let (path, mut requests) = (call.path, call.requests);
+    let path = call.path;
+    let mut requests = call.requests;
     if path == LeaseKeepAliveRequest::PATH {
         return Ok(renewals(cluster, requests));
     }

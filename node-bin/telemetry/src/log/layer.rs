@@ -121,7 +121,8 @@ mod tests {
             let urls = ["http://a:1".to_string(), "http://b:2".to_string()];
             tracing::info!(local_member_id = "a1", count = 3_u64, on = true, "remote-peer-id" = %"b2", ?urls, "started \"it\"\n");
         });
-        let (ts, caller) = (line["ts"].take(), line["caller"].take());
+        let ts = line["ts"].take();
+        let caller = line["caller"].take();
         let expected = json!({
             "level": "info", "ts": null, "caller": null, "msg": "started \"it\"\n", "local-member-id": "a1", "count": 3,
             "on": true, "remote-peer-id": "b2", "urls": ["http://a:1", "http://b:2"],

@@ -122,7 +122,8 @@ impl Queue {
         };
         loop {
             let Batch { lines, refused, .. } = self.take();
-            let (count, mut failed) = (lines.len() as u64, 0);
+            let count = lines.len() as u64;
+            let mut failed = 0;
             for line in lines {
                 tell(&mut untold, format, &mut write);
                 if write(line.as_bytes()).is_err() {
@@ -135,7 +136,8 @@ impl Queue {
             let mut state = self.state.lock();
             state.finished += count;
             state.dropped += failed;
-            (state.writing_bytes, state.is_stuck) = (0, false);
+            state.writing_bytes = 0;
+            state.is_stuck = false;
             drop(state);
             self.written.notify_all();
         }
@@ -182,7 +184,8 @@ mod tests {
 
     impl Scripted {
         fn new(bytes_max: usize) -> Scripted {
-            let ((show, lines), (results, result)) = (mpsc::channel(), mpsc::channel());
+            let (show, lines) = mpsc::channel();
+            let (results, result) = mpsc::channel();
             let write = move |line: &[u8]| {
                 show.send(String::from_utf8(line.into()).unwrap()).unwrap();
                 result.recv().unwrap_or(Ok(()))

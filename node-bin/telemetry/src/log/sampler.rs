@@ -34,7 +34,8 @@ mod tests {
 
     #[test]
     fn each_second_has_its_first_lines_and_a_few_of_the_rest() {
-        let (sampler, now) = (Sampler::new(), Instant::now());
+        let sampler = Sampler::new();
+        let now = Instant::now();
         let taken = |now, lines| (0..lines).filter(|_| sampler.takes(now)).count();
         assert_eq!(taken(now, 10_000), 199);
         assert_eq!(taken(now + PERIOD / 2, 99), 0);

@@ -25,7 +25,8 @@ pub fn configuring(config: &Config, has_member: bool) {
     } else {
         tracing::info!(%data_dir, dir_type = "empty", "Initialize and start etcd server");
     }
-    let (peers, clients) = (&config.listen_peer_urls, &config.listen_client_urls);
+    let peers = &config.listen_peer_urls;
+    let clients = &config.listen_client_urls;
     tracing::info!(listen_peer_urls = ?url::strings(peers), "configuring peer listeners");
     tracing::info!(listen_client_urls = ?url::strings(clients), "configuring client listeners");
 }

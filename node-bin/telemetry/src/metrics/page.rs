@@ -55,7 +55,9 @@ fn row(metric: &Metric) -> String {
         _ => String::new(),
     };
     let kind = format!("{:?}{unit}{buckets}", metric.kind).to_lowercase();
-    let (name, help, bad_value) = (metric.name, metric.help, metric.bad_value);
+    let name = metric.name;
+    let help = metric.help;
+    let bad_value = metric.bad_value;
     format!("| `{name}`{labels} | {kind} | {help} | {bad_value} |\n")
 }
 
@@ -71,7 +73,8 @@ fn the_page_is_current() {
 
 #[test]
 fn each_metric_is_declared_once_and_is_on_the_page() {
-    let (page, mut names) = (page(), BTreeSet::new());
+    let page = page();
+    let mut names = BTreeSet::new();
     for Metric { name, .. } in declared_metrics() {
         assert!(names.insert(name), "{name} is declared twice");
         assert!(page.contains(&format!("`{name}`")), "{name}");

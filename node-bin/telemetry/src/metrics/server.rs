@@ -172,7 +172,8 @@ impl ServerMetrics {
 
     /// Records the result of a check for `livez` or `readyz`.
     pub fn checked(&self, endpoint: &'static str, check: HealthCheck, passed: bool) {
-        let (kind, name) = (("type", endpoint), ("name", check.as_str()));
+        let kind = ("type", endpoint);
+        let name = ("name", check.as_str());
         self.set(HEALTH_CHECK, &[kind, name], f64::from(passed));
         let status = ("status", if passed { "success" } else { "error" });
         HEALTH_CHECKS

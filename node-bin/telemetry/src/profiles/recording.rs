@@ -45,7 +45,8 @@ pub(super) fn record(
     let in_use = || io::Error::other("cpu profiling already in use");
     let _alone = RECORDING.try_lock().ok_or_else(in_use)?;
     find_temporary_folder(spare)?;
-    let (began, mut stacks) = (SystemTime::now(), Stacks::default());
+    let began = SystemTime::now();
+    let mut stacks = Stacks::default();
     let sampled = sample(length, wanted, &mut stacks);
     backtrace::clear_symbol_cache();
     let stacks = stacks.counts.into_iter();

@@ -29,7 +29,9 @@ impl Parent {
             let part = parts.next()?;
             (part.len() == digits).then(|| hexadecimal(part)).flatten()
         });
-        let (version, trace_id, span_id) = (version?, trace_id?, span_id?);
+        let version = version?;
+        let trace_id = trace_id?;
+        let span_id = span_id?;
         // Later versions of the W3C format may append more fields.
         let is_complete = rest.is_empty() || version > 0 && rest.starts_with('-');
         if version == 0xff || trace_id == 0 || span_id == 0 || !is_complete {

@@ -113,7 +113,8 @@ impl Exporter {
         let address = config.address.trim_start_matches("dns:///");
         let url = endpoint::parse(address, false)?;
         let mut settings = Config::new(url.as_str());
-        (settings.dial_timeout, settings.timeout) = (EXPORT_DEADLINE, 2 * EXPORT_DEADLINE);
+        settings.dial_timeout = EXPORT_DEADLINE;
+        settings.timeout = 2 * EXPORT_DEADLINE;
         settings.keepalive_time = PING_INTERVAL;
         settings.request_bytes_max = QUEUE_BYTES_MAX + BATCH_BYTES;
         // Only an invalid address could make this fail, and it has already been parsed.

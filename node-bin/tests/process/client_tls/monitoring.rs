@@ -12,7 +12,8 @@ use crate::{
 fn the_doctor_reads_metrics_and_the_certificate_over_tls() {
     let files = Files::new(&Authority::new("ca"), LEAF);
     let secure = Secure::start(&mutual(&files));
-    let (url, flags) = (secure.url(""), certificate_flags(&files));
+    let url = secure.url("");
+    let flags = certificate_flags(&files);
     let doctor = [
         "doctor",
         "--sample=1s",
@@ -30,10 +31,8 @@ fn the_doctor_reads_metrics_and_the_certificate_over_tls() {
 #[ignore = "needs curl"]
 fn neither_the_doctor_nor_the_console_gives_away_what_tls_protects() {
     let files = Files::new(&Authority::new("ca"), LEAF);
-    let (plain, metrics) = (
-        TcpListener::bind("127.0.0.1:0").unwrap(),
-        Ports::free().metrics,
-    );
+    let plain = TcpListener::bind("127.0.0.1:0").unwrap();
+    let metrics = Ports::free().metrics;
     let mut flags = mutual(&files);
     flags.push(format!(
         "--advertise-client-urls={}",
@@ -41,7 +40,8 @@ fn neither_the_doctor_nor_the_console_gives_away_what_tls_protects() {
     ));
     flags.push(format!("--listen-metrics-urls={}", url(metrics)));
     let secure = Secure::start(&flags);
-    let (endpoint, flags) = (secure.url(""), certificate_flags(&files));
+    let endpoint = secure.url("");
+    let flags = certificate_flags(&files);
     let doctor = [
         "doctor",
         "--sample=1s",
@@ -129,15 +129,11 @@ fn a_foreign_page_cannot_use_a_client_certificate() {
 #[ignore = "needs curl"]
 fn the_console_reads_the_metrics_of_another_member_over_tls() {
     let curl = Curl::find();
-    let (files, cluster) = (
-        Files::new(&Authority::new("ca"), LEAF),
-        Cluster::new(2, &[]),
-    );
+    let files = Files::new(&Authority::new("ca"), LEAF);
+    let cluster = Cluster::new(2, &[]);
     let _members = [0, 1].map(|at| {
-        let (mut command, url) = (
-            cluster.command(at),
-            format!("https://127.0.0.1:{}", cluster.ports[at].client),
-        );
+        let mut command = cluster.command(at);
+        let url = format!("https://127.0.0.1:{}", cluster.ports[at].client);
         command.args([
             "--listen-client-urls",
             &url,
@@ -166,10 +162,8 @@ fn the_doctor_names_https_that_is_open_and_a_certificate_that_has_ended() {
         expired: true,
         ..LEAF
     };
-    let (files, old) = (
-        Files::new(&authority, LEAF),
-        Files::new(&authority, expired),
-    );
+    let files = Files::new(&authority, LEAF);
+    let old = Files::new(&authority, expired);
     let peer = [
         flag("peer-cert-file", &old.path("cert.pem")),
         flag("peer-key-file", &old.path("key.pem")),
@@ -180,7 +174,8 @@ fn the_doctor_names_https_that_is_open_and_a_certificate_that_has_ended() {
         (mutual(&files), "certificate"),
     ] {
         let secure = Secure::start(&[&flags[..], &peer, std::slice::from_ref(&exposed)].concat());
-        let (url, flags) = (secure.url(""), certificate_flags(&files));
+        let url = secure.url("");
+        let flags = certificate_flags(&files);
         let doctor = [
             "doctor",
             "--sample=1s",

@@ -38,7 +38,9 @@ fn program() -> PathBuf {
 impl Minio {
     /// Serves TLS if it gets a certificate and its key.
     pub(super) fn start(tls: Option<(&Path, &Path)>) -> Minio {
-        let (program, curl, dir) = (program(), Curl::find(), tempfile::tempdir().unwrap());
+        let program = program();
+        let curl = Curl::find();
+        let dir = tempfile::tempdir().unwrap();
         if let Some((certificate, key)) = tls {
             fs::copy(certificate, dir.path().join("public.crt")).unwrap();
             fs::copy(key, dir.path().join("private.key")).unwrap();
@@ -84,7 +86,8 @@ impl Minio {
 
     /// The body of a successful request of the root user.
     fn signed(&self, service: &str, path: &str, arguments: &[&str]) -> Option<String> {
-        let (scheme, user) = (format!("aws:amz:us-east-1:{service}"), ROOT.join(":"));
+        let scheme = format!("aws:amz:us-east-1:{service}");
+        let user = ROOT.join(":");
         // The certificate is the test's own.
         let signing = [
             "--insecure",

@@ -74,7 +74,8 @@ fn writes_go_on_while_the_bucket_hangs_and_a_new_history_follows() {
 #[ignore = "needs minio and curl"]
 fn a_bucket_over_tls_needs_a_trusted_certificate() {
     let dir = tempfile::tempdir().unwrap();
-    let (certificate, key) = (dir.path().join("crt"), dir.path().join("key"));
+    let certificate = dir.path().join("crt");
+    let key = dir.path().join("key");
     let made = rcgen::generate_simple_self_signed(["127.0.0.1".into()]).unwrap();
     fs::write(&certificate, made.cert.pem()).unwrap();
     fs::write(&key, made.signing_key.serialize_pem()).unwrap();

@@ -27,7 +27,8 @@ fn alone(cluster: &Cluster, name: &str, flags: &[&str]) -> MemberProcess {
 #[test]
 fn a_caller_does_not_name_the_cluster_but_the_flag_does() {
     let (cluster, members) = with_one_stopped();
-    let (before, old) = (listed(&members[0]), id_of_last(&members[0]));
+    let before = listed(&members[0]);
+    let old = id_of_last(&members[0]);
     let wipe = || fs::remove_dir_all(cluster.path(2)).unwrap();
     let id = cluster_id(&members[0]);
     wipe();
@@ -100,7 +101,8 @@ fn a_whole_directory_stays_although_its_hash_differs() {
 #[test]
 fn a_learner_is_not_ready_and_the_old_volume_does_not_end_with_success() {
     let (cluster, members) = with_one_stopped();
-    let (dir, volume) = (cluster.path(2), cluster.path(9));
+    let dir = cluster.path(2);
+    let volume = cluster.path(9);
     fs::rename(&dir, &volume).unwrap();
     let systemd = Systemd::new(&cluster.path(0));
     let mut command = healing(cluster.command(2));
@@ -145,7 +147,8 @@ fn a_member_that_a_person_removes_ends_with_success() {
 fn start_with_late_files(cluster: &Cluster, arrive: impl Fn()) {
     let command = healing(cluster.command(2));
     let flags = Vec::from_iter(command.get_args().map(|flag| flag.to_str().unwrap()));
-    let (config, calls) = (Config::from_flags(&flags).unwrap(), Cell::new(0));
+    let config = Config::from_flags(&flags).unwrap();
+    let calls = Cell::new(0);
     // The third call opens the healer's port.
     let network = || {
         (calls.replace(calls.get() + 1) == 2).then(&arrive);
@@ -164,7 +167,8 @@ fn start_with_late_files(cluster: &Cluster, arrive: impl Fn()) {
 #[test]
 fn files_that_arrive_just_after_a_failed_start_are_not_put_aside() {
     let (cluster, _others) = with_one_stopped();
-    let (dir, away) = (cluster.path(2), cluster.path(3));
+    let dir = cluster.path(2);
+    let away = cluster.path(3);
     fs::rename(&dir, &away).unwrap();
     start_with_late_files(&cluster, || fs::rename(&away, &dir).unwrap());
     let whole = fs::read(dir.join(DB)).unwrap();

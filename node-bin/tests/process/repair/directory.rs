@@ -61,7 +61,8 @@ impl Model {
 
     /// A random request, after it has changed the model.
     fn request(&mut self, random: &mut SmallRng) -> Request {
-        let (revision, before) = (self.revision(), self.history.last().unwrap().clone());
+        let revision = self.revision();
+        let before = self.history.last().unwrap().clone();
         let mut keys = before.clone();
         let key = Bytes::from(format!("key{}", random.random_range(0..40)));
         let len = [20, 300, 1500, 9000][random.random_range(0..4)];
@@ -125,7 +126,8 @@ fn entry(term: u64, index: u64, request: &Request) -> Entry {
 /// databases. With every other pair of seeds, the first segments are gone.
 pub(super) fn write(dir: &Path, seed: u64) -> Model {
     let random = &mut SmallRng::seed_from_u64(seed);
-    let (is_alone, snap_dir) = (seed.is_multiple_of(2), dir.join("member/snap"));
+    let is_alone = seed.is_multiple_of(2);
+    let snap_dir = dir.join("member/snap");
     fs::create_dir_all(&snap_dir).unwrap();
     let options = WalOptions {
         segment_bytes: 48 << 10,

@@ -135,7 +135,8 @@ fn a_running_member_is_noticed_without_its_database() {
 #[test]
 fn the_file_is_written_although_the_report_cannot_be_printed() {
     let dir = tempfile::tempdir().unwrap();
-    let (data, output) = (dir.path().join("data"), dir.path().join("saved.db"));
+    let data = dir.path().join("data");
+    let output = dir.path().join("saved.db");
     directory::write(&data, 0);
     let (reader, closed) = std::io::pipe().unwrap();
     drop(reader);

@@ -13,7 +13,8 @@ use super::{DB, Files, PAGE, repair, seeds, whole_up_to, written};
 /// A hash of the rows of the newest state; `None` if its structure shows damage.
 fn rows(image: &[u8]) -> Option<u64> {
     let remains = Remains::on(MemoryDisk::new(image.to_vec())).ok()?;
-    let (mut walk, mut hasher) = (remains.walk(), DefaultHasher::new());
+    let mut walk = remains.walk();
+    let mut hasher = DefaultHasher::new();
     walk.state(*remains.lists().first()?, &mut |_, key, value| {
         (key, value).hash(&mut hasher)
     });

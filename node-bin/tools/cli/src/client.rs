@@ -278,7 +278,8 @@ impl Connection {
             self.insecure_skip_tls_verify,
         );
         // These values apply if the command line sets the dial timeout or the keepalive time to 0.
-        (config.dial_timeout, config.keepalive_time) = (DIAL_TIMEOUT_MAX, Duration::MAX);
+        config.dial_timeout = DIAL_TIMEOUT_MAX;
+        config.keepalive_time = Duration::MAX;
         config.set_time_flags([
             self.dial_timeout,
             self.keepalive_time,
@@ -303,7 +304,8 @@ impl Connection {
     /// Returns the user, or `None` if a token is set. Prompts for the password if necessary.
     fn user(&self, input: Input) -> Result<Option<User>, ClientError> {
         let text = |option: &Option<String>| option.clone().unwrap_or_default();
-        let (user, secret) = (text(&self.user), text(&self.password));
+        let user = text(&self.user);
+        let secret = text(&self.password);
         if user.is_empty() || self.token().is_some() {
             if !user.is_empty() {
                 warn::no_effect("user", "--auth-jwt-token takes precedence");

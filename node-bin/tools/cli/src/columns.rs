@@ -28,7 +28,8 @@ pub fn table(rows: &[Vec<String>], numeric: usize, width: usize) -> String {
     let mut text = String::new();
     for row in rows {
         // The end of the text on this line, and the start of the next column.
-        let (mut end, mut start) = (0, 0);
+        let mut end = 0;
+        let mut start = 0;
         for (at, cell) in row.iter().enumerate() {
             let cell = shortened(cell, width - INDENT);
             let own = width_of(&cell);
@@ -43,7 +44,8 @@ pub fn table(rows: &[Vec<String>], numeric: usize, width: usize) -> String {
                     break;
                 }
                 text.push('\n');
-                (end, start) = (0, INDENT);
+                end = 0;
+                start = INDENT;
             }
             if own > 0 {
                 let position = start + if at < numeric { column - own } else { 0 };

@@ -45,7 +45,8 @@ pub fn without_controls(text: &str) -> String {
 /// Decodes each `\xNN` in a command-line argument, and drops a final `*`.
 pub fn parse_prefix(argument: &[u8]) -> Vec<u8> {
     let digit = |byte: &u8| char::from(*byte).to_digit(16);
-    let (mut rest, mut prefix) = (argument.strip_suffix(b"*").unwrap_or(argument), Vec::new());
+    let mut rest = argument.strip_suffix(b"*").unwrap_or(argument);
+    let mut prefix = Vec::new();
     while let [first, after @ ..] = rest {
         if let [b'\\', b'x', high, low, after @ ..] = rest
             && let (Some(high), Some(low)) = (digit(high), digit(low))

@@ -58,7 +58,8 @@ pub fn bytes(size: u64) -> String {
         if value < 1000.0 {
             break;
         }
-        (value, unit) = (value / 1000.0, larger);
+        value = value / 1000.0;
+        unit = larger;
     }
     let rounded = (value * 10.0 + 0.5).floor() / 10.0;
     if size >= 10 && rounded < 10.0 {

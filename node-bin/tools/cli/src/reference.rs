@@ -35,7 +35,8 @@ pub fn script(shell: Shell, mut command: Command, program: &str) -> String {
 
 /// Generates the manual page of a program with subcommands. The options under [`SHARED`] appear once, at the end.
 pub fn page(program: Command) -> String {
-    let (mut page, name) = (Vec::new(), program.get_name());
+    let mut page = Vec::new();
+    let name = program.get_name();
     let usage = format!("{name} COMMAND [OPTIONS]");
     let head = Man::new(program.clone().override_usage(usage)).source(version::BUILD);
     // Writing to memory cannot fail.

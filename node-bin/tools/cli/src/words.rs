@@ -33,7 +33,9 @@ pub fn is_command(tool: &Command, args: &[OsString], name: &str) -> bool {
 
 fn split<'a>(tools: &'a Command, args: &'a [OsString]) -> Option<Parts<'a>> {
     let (program, mut rest) = args.split_first()?;
-    let (mut command, mut words, mut options) = (tools, vec![program.clone()], Vec::new());
+    let mut command = tools;
+    let mut words = vec![program.clone()];
+    let mut options = Vec::new();
     while command.has_subcommands()
         && let Some((word, after)) = rest.split_first()
     {

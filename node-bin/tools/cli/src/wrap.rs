@@ -53,7 +53,8 @@ fn lines(text: &str, width: usize) -> String {
 /// Wraps a paragraph that follows a label, and indents further lines by the label's width.
 pub fn hanging(label: &str, paragraph: &str, width: usize) -> String {
     let indent = width_of(label);
-    let (mut text, mut column) = (label.to_owned(), indent);
+    let mut text = label.to_owned();
+    let mut column = indent;
     for word in paragraph.split_ascii_whitespace() {
         if column > indent && column + 1 + width_of(word) > width {
             text += &format!("\n{:indent$}", "");

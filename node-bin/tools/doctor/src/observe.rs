@@ -157,7 +157,8 @@ impl Observer<'_> {
         now: Result<Observation<'_>, String>,
         hash: Option<Result<Hash, String>>,
     ) -> (Member, Details) {
-        let (listed, look) = (&target.listed, now.as_ref().ok());
+        let listed = &target.listed;
+        let look = now.as_ref().ok();
         let route = look.and_then(|look| Some(look.status.as_ref().ok()?.0));
         let tells = look.is_some_and(|look| look.scrape.extras.has_certificates());
         let (list, (shown, is_all), is_open) = tokio::join!(
@@ -189,11 +190,14 @@ impl Observer<'_> {
         match now {
             Err(why) => member.silent = Some(why),
             Ok(now) => {
-                (member.unread, member.no_status) = (now.unread, now.status.err());
+                member.unread = now.unread;
+                member.no_status = now.status.err();
                 member.clock_ahead = now.scrape.clock_ahead;
-                (member.now, details.now) = (Some(now.scrape.reading), now.scrape.extras);
+                member.now = Some(now.scrape.reading);
+                details.now = now.scrape.extras;
                 if let Some(Observation { scrape, .. }) = before {
-                    (member.before, details.before) = (Some(scrape.reading), scrape.extras);
+                    member.before = Some(scrape.reading);
+                    details.before = scrape.extras;
                 }
             }
         }
@@ -202,8 +206,9 @@ impl Observer<'_> {
 
     /// Samples a member over the first route that works. If none does, falls back to its metrics URL.
     async fn look<'t>(&self, target: &'t Target) -> Result<Observation<'t>, String> {
-        let (id, metrics, mut first_error) =
-            (Some(target.listed.id), target.metrics.as_ref(), None);
+        let id = Some(target.listed.id);
+        let metrics = target.metrics.as_ref();
+        let mut first_error = None;
         let advertised = target.own.iter().map(|route| &route.url);
         for routes in [&target.given, &target.own] {
             let looks = routes.iter().map(async |route| {

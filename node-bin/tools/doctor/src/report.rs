@@ -107,7 +107,9 @@ fn matching_hashes(cluster: &Cluster) -> Option<String> {
         .iter()
         .filter_map(|member| member.hash.clone()?.ok())
         .collect();
-    let (first, count, all) = (hashes.first()?, hashes.len(), members.len());
+    let first = hashes.first()?;
+    let count = hashes.len();
+    let all = members.len();
     hashes
         .iter()
         .all(|hash| hash == first)
@@ -164,7 +166,8 @@ fn add_findings(text: &mut String, findings: &[Finding]) {
 
 fn add_heading(text: &mut String, finding: &Finding) {
     let level = format!("{:<9}", format!("{:?}", finding.level).to_uppercase());
-    let (says, id) = (&finding.says, finding.id);
+    let says = &finding.says;
+    let id = finding.id;
     let room = width().saturating_sub(level.len() + id.len() + 3);
     let heading = if says.chars().count() <= room {
         format!("{level}{says:<room$} [{id}]")

@@ -55,7 +55,8 @@ impl Tally {
         // Writing to a string cannot fail.
         let _ = writeln!(text, "\n changes  share    bytes  {heading}");
         let rows = rows.into_iter().take(ROWS).map(|(name, (changes, bytes))| {
-            let (share, written) = (percent(changes as f64 / all as f64), size(bytes as f64));
+            let share = percent(changes as f64 / all as f64);
+            let written = size(bytes as f64);
             let _ = writeln!(text, "{changes:>8} {share:>6} {written:>8}  {name}");
             json!({ heading: name, "changes": changes, "bytes": bytes })
         });
@@ -79,7 +80,9 @@ pub(super) async fn list(connection: &Connection) -> Result<Diagnosis, ToolError
         .header
         .unwrap_or_default()
         .revision;
-    let (mut prefixes, mut keys, mut changes) = (Tally::default(), Tally::default(), 0);
+    let mut prefixes = Tally::default();
+    let mut keys = Tally::default();
+    let mut changes = 0;
     let (first, last, skipped) = read(&client, newest, |kv| {
         let bytes = kv.key.len() + kv.value.len();
         prefixes.add(group(&kv.key), bytes);
@@ -130,7 +133,8 @@ async fn read(
     };
     // An empty store has revision 1.
     let mut first = (newest - REVISIONS + 1).max(2);
-    let (mut watch, mut last) = (from(first), first - 1);
+    let mut watch = from(first);
+    let mut last = first - 1;
     let mut skipped = Vec::new();
     while last < newest {
         watch.created().await?;
@@ -145,10 +149,8 @@ async fn read(
                 None if last < first => first = response.compact_revision,
                 None => {}
             }
-            (watch, last) = (
-                from(response.compact_revision),
-                response.compact_revision - 1,
-            );
+            watch = from(response.compact_revision);
+            last = response.compact_revision - 1;
         } else if response.canceled {
             let why = printable(&response.cancel_reason, REASON_CHARS_MAX);
             return Err(ToolError::Other(format!(

@@ -92,10 +92,8 @@ pub(crate) async fn perf(cx: Context) -> Outcome {
         .map(|taken| (taken - mean).powi(2))
         .sum::<f64>()
         / count;
-    let (slowest, deviation) = (
-        seconds.iter().copied().fold(0.0, f64::max),
-        deviation.sqrt(),
-    );
+    let slowest = seconds.iter().copied().fold(0.0, f64::max);
+    let deviation = deviation.sqrt();
     let throughput = seconds.len() as f64 / elapsed;
     let mut text = error_lines(&errors);
     let writes = throughput as u64 + 1;
@@ -176,7 +174,8 @@ fn error_lines(errors: &BTreeMap<String, u64>) -> String {
 
 /// Looks up the workload, and checks that no keys exist under the test prefix.
 async fn begin(cx: &Context) -> Outcome<(&'static [&'static str], u32, usize, u64, usize)> {
-    let (prefix, load) = (cx.given.option(Text::Prefix), cx.given.option(Text::Load));
+    let prefix = cx.given.option(Text::Prefix);
+    let load = cx.given.option(Text::Load);
     let found = LOADS.into_iter().find(|(names, ..)| names.contains(&load));
     let found = found.ok_or_else(|| Failure::unsupported(format!("unknown load option {load}")))?;
     let request = RangeRequest {
@@ -266,7 +265,8 @@ impl Load<'_> {
             return None;
         }
         sleep_until(due.into()).await;
-        let (random, width) = (rand::random::<u64>(), self.key_bytes);
+        let random = rand::random::<u64>();
+        let width = self.key_bytes;
         let put = PutRequest {
             key: format!("{}{random:0width$}", self.prefix).into(),
             value: vec![0; self.value_bytes].into(),

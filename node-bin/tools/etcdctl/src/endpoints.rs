@@ -103,7 +103,8 @@ fn show(cx: &Context, headings: &str, found: Vec<EndpointRow>) -> Outcome {
 pub(crate) async fn health(cx: Context) -> Outcome {
     let checks = endpoints(&cx).await?.into_iter().map(check);
     let checks: FuturesUnordered<_> = checks.collect();
-    let (mut found, mut are_all_healthy) = (Vec::new(), true);
+    let mut found = Vec::new();
+    let mut are_all_healthy = true;
     for (endpoint, took, error) in checks.collect::<Vec<_>>().await {
         let is_healthy = error.is_empty();
         are_all_healthy &= is_healthy;
@@ -143,7 +144,8 @@ pub(crate) async fn health(cx: Context) -> Outcome {
 
 /// Reads a key, which requires a quorum, and lists the alarms. Returns the endpoint, the read latency and any error.
 async fn check((endpoint, member): (String, Client)) -> (String, String, String) {
-    let (key, began) = ("health".into(), Instant::now());
+    let key = "health".into();
+    let began = Instant::now();
     let read = member.call(RangeRequest {
         key,
         ..RangeRequest::default()
@@ -176,7 +178,8 @@ async fn ask<R: Method>(
     what: &str,
     request: R,
 ) -> Outcome<(Vec<(String, R::Response)>, Outcome)> {
-    let (mut answers, mut all) = (Vec::new(), Ok(()));
+    let mut answers = Vec::new();
+    let mut all = Ok(());
     for (endpoint, member) in endpoints(cx).await? {
         match member.call(request.clone()).await {
             Ok(answer) => answers.push((endpoint, answer)),
@@ -248,7 +251,8 @@ pub(crate) async fn hash(cx: Context) -> Outcome {
     let revision = cx.given.number(Number::Rev);
     let (answers, all) = ask(&cx, "hash", HashKvRequest { revision }).await?;
     let found = answers.into_iter().map(|(endpoint, answer)| {
-        let (hash, revision) = (answer.hash, answer.hash_revision);
+        let hash = answer.hash;
+        let revision = answer.hash_revision;
         EndpointRow::new::<HashKvRequest>(
             &cx,
             (&endpoint, "HashKV"),

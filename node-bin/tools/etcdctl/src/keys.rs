@@ -32,10 +32,8 @@ const SECOND_THOUGHTS: Duration = Duration::from_secs(2);
 const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 
 pub(crate) async fn get(cx: Context) -> Outcome {
-    let (values_only, counts_only) = (
-        cx.given.is(Switch::PrintValueOnly),
-        cx.given.is(Switch::CountOnly),
-    );
+    let values_only = cx.given.is(Switch::PrintValueOnly);
+    let counts_only = cx.given.is(Switch::CountOnly);
     if counts_only && cx.format != Format::Fields {
         let text = "--count-only is only for `--write-out=fields`";
         return Err(Failure::arguments(text));
@@ -44,7 +42,8 @@ pub(crate) async fn get(cx: Context) -> Outcome {
         let text = "print-value-only is only for `--write-out=simple`";
         return Err(Failure::arguments(text));
     }
-    let (request, is_hex) = (range(&cx.given)?, cx.is_hex);
+    let request = range(&cx.given)?;
+    let is_hex = cx.is_hex;
     let simple = |found: &RangeResponse| pairs(&found.kvs, is_hex, values_only);
     if !cx.given.is(Switch::Stream) {
         return cx.call(request, simple).await;
@@ -75,12 +74,14 @@ pub(crate) async fn get(cx: Context) -> Outcome {
 }
 
 pub(crate) async fn put(cx: Context) -> Outcome {
-    let (request, is_hex) = (put_request(&cx.given)?, cx.is_hex);
+    let request = put_request(&cx.given)?;
+    let is_hex = cx.is_hex;
     cx.call(request, |done| put_text(done, is_hex)).await
 }
 
 pub(crate) async fn delete(cx: Context) -> Outcome {
-    let (request, is_hex) = (deletion(&cx.given)?, cx.is_hex);
+    let request = deletion(&cx.given)?;
+    let is_hex = cx.is_hex;
     if cx.given.words.len() > 1 && !cx.given.is(Switch::Range) {
         let [first, end] = [0, 1].map(|at| quoted_key(&cx.given.word(at)));
         eprintln!(
@@ -159,7 +160,8 @@ fn bad(what: &str, given: &str) -> Failure {
 }
 
 fn exclusive(one: Switch, other: Switch) -> Failure {
-    let (one, other) = (one.name(), other.name());
+    let one = one.name();
+    let other = other.name();
     Failure::arguments(format!(
         "`--{one}` and `--{other}` cannot be set at the same time, choose one"
     ))
@@ -218,11 +220,13 @@ pub(crate) fn deletion(given: &Arguments) -> Outcome<DeleteRangeRequest> {
 
 /// Returns the key range selected by the arguments, `--prefix` and `--from-key`.
 fn key_range(given: &Arguments) -> Outcome<(Bytes, Bytes)> {
-    let (prefix, from_key) = (given.is(Switch::Prefix), given.is(Switch::FromKey));
+    let prefix = given.is(Switch::Prefix);
+    let from_key = given.is(Switch::FromKey);
     if prefix && from_key {
         return Err(exclusive(Switch::Prefix, Switch::FromKey));
     }
-    let (key, end) = (given.word(0), given.words.get(1));
+    let key = given.word(0);
+    let end = given.words.get(1);
     match end {
         Some(_) if prefix || from_key => Err(Failure::arguments(
             "too many arguments, only accept one argument when `--prefix` or `--from-key` is set",

@@ -41,9 +41,11 @@ pub(crate) async fn revoke(cx: Context) -> Outcome {
 }
 
 pub(crate) async fn time_to_live(cx: Context) -> Outcome {
-    let (id, keys) = (lease_id(&cx.given.text(0))?, cx.given.is(Switch::Keys));
+    let id = lease_id(&cx.given.text(0))?;
+    let keys = cx.given.is(Switch::Keys);
     let done = cx.call(LeaseTimeToLiveRequest { id, keys }, |lease| {
-        let (granted, left) = (lease.granted_ttl, lease.ttl);
+        let granted = lease.granted_ttl;
+        let left = lease.ttl;
         if (granted, left) == (0, -1) {
             return format!("lease {id:016x} already expired\n");
         }
@@ -60,7 +62,8 @@ pub(crate) async fn time_to_live(cx: Context) -> Outcome {
 
 pub(crate) async fn list(cx: Context) -> Outcome {
     let done = cx.call(LeaseLeasesRequest {}, |found| {
-        let (count, ids) = (found.leases.len(), found.leases.iter());
+        let count = found.leases.len();
+        let ids = found.leases.iter();
         let ids: String = ids.map(|lease| format!("{:016x}\n", lease.id)).collect();
         format!("found {count} leases\n{ids}")
     });
@@ -77,7 +80,8 @@ pub(crate) async fn keep_alive(cx: Context) -> Outcome {
     let mut last = Some(first.map_err(|error| no_connection(error.into()))?);
     while let Some(renewed) = last.filter(|renewed| renewed.ttl > 0) {
         cx.show(LeaseKeepAliveRequest::PATH, &renewed, |lease| {
-            let (id, ttl) = (lease.id, lease.ttl);
+            let id = lease.id;
+            let ttl = lease.ttl;
             format!("lease {id:016x} keepalived with TTL({ttl})\n")
         })?;
         if cx.given.is(Switch::Once) {
@@ -102,7 +106,8 @@ async fn next_renewal(
     id: i64,
     ttl: i64,
 ) -> Option<LeaseKeepAliveResponse> {
-    let (cluster, interval) = (cluster.with_timeout(RENEWAL_TIMEOUT), Lease::interval(ttl));
+    let cluster = cluster.with_timeout(RENEWAL_TIMEOUT);
+    let interval = Lease::interval(ttl);
     sleep(interval).await;
     let mut cause = String::from("no response");
     let renewal = async {

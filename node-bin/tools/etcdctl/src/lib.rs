@@ -345,7 +345,8 @@ fn started(args: &[OsString]) -> Outcome {
         }
         failure => failure,
     });
-    let (mut matches, mut name) = (matches?, String::new());
+    let mut matches = matches?;
+    let mut name = String::new();
     while let Some((word, inner)) = matches.remove_subcommand() {
         name += if name.is_empty() { "" } else { " " };
         name += &word;
@@ -370,7 +371,8 @@ fn prepare(entry: &'static Entry, matches: ArgMatches) -> Outcome<Prepared> {
         if let Some(variable) = variable
             && matches.value_source(name) == Some(ValueSource::CommandLine)
         {
-            let (long, variable) = (option.get_long().unwrap_or_default(), variable.display());
+            let long = option.get_long().unwrap_or_default();
+            let variable = variable.display();
             eprintln!("Warning: --{long} is given, so {variable} has no effect");
         }
     }
@@ -439,7 +441,8 @@ pub fn command() -> Command {
 }
 
 fn version(_: Arguments) -> Outcome {
-    let (version, api) = (announced(), short(announced()));
+    let version = announced();
+    let api = short(announced());
     print(format!("etcdctl version: {version}\nAPI version: {api}\n"))
 }
 

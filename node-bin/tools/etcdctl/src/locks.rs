@@ -30,7 +30,8 @@ pub(crate) async fn lock(cx: Context) -> Outcome {
     let given = cx.given.option(Text::Timeout);
     let limit = duration::flag(given)
         .map_err(|error| Failure::arguments(format!("bad --timeout {given:?} ({error})")))?;
-    let (ttl, command) = (cx.given.number(Number::Ttl), &cx.given.words[1..]);
+    let ttl = cx.given.number(Number::Ttl);
+    let command = &cx.given.words[1..];
     let ttl = if ttl > 0 { ttl } else { SESSION_TTL };
     hold(&cx, Bytes::new(), (ttl, limit), command).await
 }
@@ -58,7 +59,8 @@ async fn hold(
     (ttl, limit): (i64, Duration),
     command: &[Bytes],
 ) -> Outcome {
-    let (early_signal, late_signal) = (interruption(&[])?, interruption(&[])?);
+    let early_signal = interruption(&[])?;
+    let late_signal = interruption(&[])?;
     let mut given_up = pin!(async {
         tokio::select! {
             () = early_signal => Failure::new(1, "context canceled"),

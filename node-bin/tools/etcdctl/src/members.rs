@@ -53,7 +53,8 @@ pub(crate) async fn list(cx: Context) -> Outcome {
 }
 
 pub(crate) async fn add(cx: Context) -> Outcome {
-    let (name, urls) = (cx.given.text(0), cx.given.option(Text::PeerUrls).to_owned());
+    let name = cx.given.text(0);
+    let urls = cx.given.option(Text::PeerUrls).to_owned();
     let request = MemberAddRequest {
         peer_urls: peer_urls(&cx)?,
         is_learner: cx.given.is(Switch::Learner),
@@ -87,7 +88,8 @@ pub(crate) async fn remove(cx: Context) -> Outcome {
 }
 
 pub(crate) async fn update(cx: Context) -> Outcome {
-    let (id, peer_urls) = (cx.given.member_id(0)?, peer_urls(&cx)?);
+    let id = cx.given.member_id(0)?;
+    let peer_urls = peer_urls(&cx)?;
     cx.call(MemberUpdateRequest { id, peer_urls }, |done| {
         changed(id, "updated in", &done.header)
     })
@@ -122,17 +124,16 @@ pub(crate) async fn move_leader(cx: Context) -> Outcome {
     // Query all members concurrently, so that one that is down does not prevent finding the leader.
     let members = each_member(&cx.cluster, given.clone())?.into_iter();
     let ask = async |(_, member): (_, Client)| (member.call(StatusRequest {}).await, member);
-    let (mut asked, mut failed): (FuturesUnordered<_>, _) = (members.map(ask).collect(), None);
+    let mut asked: FuturesUnordered<_> = members.map(ask).collect();
+    let mut failed = None;
     while let Some((status, member)) = asked.next().await {
         match status {
             Ok(status) if status.header.unwrap_or_default().member_id == status.leader => {
-                let (leader, cx) = (
-                    status.leader,
-                    Context {
-                        cluster: member,
-                        ..cx
-                    },
-                );
+                let leader = status.leader;
+                let cx = Context {
+                    cluster: member,
+                    ..cx
+                };
                 let text = format!("Leadership transferred from {leader:x} to {target_id:x}\n");
                 return cx.call(MoveLeaderRequest { target_id }, |_| text).await;
             }
@@ -171,7 +172,8 @@ async fn alarm(cx: Context, action: AlarmAction) -> Outcome {
     }
     cx.show(AlarmRequest::PATH, &answer, |found| {
         let lines = found.alarms.iter().map(|alarm| {
-            let (id, name) = (alarm.member_id, alarm.alarm().as_str_name());
+            let id = alarm.member_id;
+            let name = alarm.alarm().as_str_name();
             format!("memberID:{id} alarm:{name} \n")
         });
         lines.collect::<String>()
@@ -179,7 +181,8 @@ async fn alarm(cx: Context, action: AlarmAction) -> Outcome {
 }
 
 pub(crate) fn snapshot(cx: Prepared) -> Outcome {
-    let (filename, connection) = (cx.given.text(0).into(), cx.connection);
+    let filename = cx.given.text(0).into();
+    let connection = cx.connection;
     start_log()?;
     let save = Save {
         filename,

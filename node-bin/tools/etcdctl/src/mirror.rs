@@ -27,7 +27,8 @@ const KEYS_MAX: i64 = 1000;
 
 pub(crate) async fn make_mirror(cx: Context) -> Outcome {
     let given = |name| Bytes::copy_from_slice(cx.given.option(name).as_bytes());
-    let (prefix, new_prefix) = (given(Text::Prefix), given(Text::DestPrefix));
+    let prefix = given(Text::Prefix);
+    let new_prefix = given(Text::DestPrefix);
     let new_prefix = match (cx.given.is(Switch::NoDestPrefix), new_prefix.is_empty()) {
         (true, false) => {
             let text =

@@ -37,7 +37,8 @@ impl Save {
     /// Runs the command.
     pub fn run(&self) -> Result<(), ToolError> {
         let runtime = runtime()?;
-        let (path, connection) = (&self.filename, &self.connection);
+        let path = &self.filename;
+        let connection = &self.connection;
         let endpoints = connection.endpoints().into_iter();
         let urls = endpoints.map(|given| Ok(connection.url(&given)?.to_string()));
         let urls: Vec<String> = urls.collect::<Result<_, ToolError>>()?;

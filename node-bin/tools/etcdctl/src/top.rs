@@ -33,10 +33,8 @@ const WINDOW_MAX: Duration = Duration::from_secs(15 * 60);
 const REFRESH: Duration = Duration::from_secs(2);
 
 pub(super) fn top(mut prepared: Prepared) -> Outcome {
-    let (last, limit) = (
-        prepared.given.option(Text::Last),
-        prepared.given.row_limit()?,
-    );
+    let last = prepared.given.option(Text::Last);
+    let limit = prepared.given.row_limit()?;
     let window = duration::parse(last)
         .filter(|window| (Duration::from_secs(1)..=WINDOW_MAX).contains(window));
     let window = window.ok_or_else(|| {

@@ -23,14 +23,12 @@ pub(crate) async fn txn(cx: Context) -> Outcome {
     let success = part(request)?;
     head("failure requests (get, put, del):")?;
     let failure = part(request)?;
-    let (txn, is_hex) = (
-        TxnRequest {
-            compare,
-            success,
-            failure,
-        },
-        cx.is_hex,
-    );
+    let txn = TxnRequest {
+        compare,
+        success,
+        failure,
+    };
+    let is_hex = cx.is_hex;
     cx.call(txn, |done| text(done, is_hex)).await
 }
 

@@ -65,9 +65,11 @@ fn command_line(given: &Arguments, prefixes: &[Bytes]) -> String {
 
 /// Returns the global options from the command line. Environment variables are omitted, since the shell still has them.
 fn connection(given: &Arguments) -> Vec<String> {
-    let (matches, mut words) = (&given.matches, Vec::new());
+    let matches = &given.matches;
+    let mut words = Vec::new();
     for option in all_options() {
-        let (id, name) = (option.get_id(), option.get_long().unwrap_or_default());
+        let id = option.get_id();
+        let name = option.get_long().unwrap_or_default();
         if SECRETS.contains(&name)
             || !matches.ids().any(|known| known == id)
             || matches.value_source(id.as_str()) != Some(ValueSource::CommandLine)

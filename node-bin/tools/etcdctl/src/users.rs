@@ -52,14 +52,16 @@ pub(crate) async fn disable(cx: Context) -> Outcome {
 
 pub(crate) async fn status(cx: Context) -> Outcome {
     cx.call(AuthStatusRequest {}, |status| {
-        let (is_on, revision) = (status.enabled, status.auth_revision);
+        let is_on = status.enabled;
+        let revision = status.auth_revision;
         format!("Authentication Status: {is_on}\nAuthRevision: {revision}\n")
     })
     .await
 }
 
 pub(crate) async fn add_user(cx: Context) -> Outcome {
-    let (given, no_password) = (cx.given.text(0), cx.given.is(Switch::NoPassword));
+    let given = cx.given.text(0);
+    let no_password = cx.given.is(Switch::NoPassword);
     let option = cx.given.option(Text::NewUserPassword);
     let (name, password) = match given.split_once(':') {
         _ if no_password => (&*given, String::new()),
@@ -110,13 +112,15 @@ fn new_password(given: &Arguments, user: &str) -> Outcome<String> {
 }
 
 pub(crate) async fn delete_user(cx: Context) -> Outcome {
-    let (name, text) = (cx.given.word(0), cx.given.text(0));
+    let name = cx.given.word(0);
+    let text = cx.given.text(0);
     let done = format!("User {text} deleted\n");
     cx.call(AuthUserDeleteRequest { name }, |_| done).await
 }
 
 pub(crate) async fn get_user(cx: Context) -> Outcome {
-    let (name, text) = (cx.given.word(0), cx.given.text(0));
+    let name = cx.given.word(0);
+    let text = cx.given.text(0);
     let request = AuthUserGetRequest { name };
     if cx.given.is(Switch::Detail) {
         let user = cx.cluster.call(request).await?;
@@ -148,7 +152,8 @@ fn lines(names: &[Bytes]) -> Vec<u8> {
 pub(crate) async fn grant_role(cx: Context) -> Outcome {
     let [user, role] = [0, 1].map(|at| cx.given.text(at));
     let done = format!("Role {role} is granted to user {user}\n");
-    let (user, role) = (cx.given.word(0), cx.given.word(1));
+    let user = cx.given.word(0);
+    let role = cx.given.word(1);
     cx.call(AuthUserGrantRoleRequest { user, role }, |_| done)
         .await
 }
@@ -156,19 +161,22 @@ pub(crate) async fn grant_role(cx: Context) -> Outcome {
 pub(crate) async fn revoke_role(cx: Context) -> Outcome {
     let [user, role] = [0, 1].map(|at| cx.given.text(at));
     let done = format!("Role {role} is revoked from user {user}\n");
-    let (name, role) = (cx.given.word(0), cx.given.word(1));
+    let name = cx.given.word(0);
+    let role = cx.given.word(1);
     cx.call(AuthUserRevokeRoleRequest { name, role }, |_| done)
         .await
 }
 
 pub(crate) async fn add_role(cx: Context) -> Outcome {
-    let (name, text) = (cx.given.word(0), cx.given.text(0));
+    let name = cx.given.word(0);
+    let text = cx.given.text(0);
     let done = format!("Role {text} created\n");
     cx.call(AuthRoleAddRequest { name }, |_| done).await
 }
 
 pub(crate) async fn delete_role(cx: Context) -> Outcome {
-    let (role, text) = (cx.given.word(0), cx.given.text(0));
+    let role = cx.given.word(0);
+    let text = cx.given.text(0);
     let done = format!("Role {text} deleted\n");
     cx.call(AuthRoleDeleteRequest { role }, |_| done).await
 }
@@ -194,7 +202,8 @@ async fn print_role(cx: &Context, role: Bytes) -> Outcome {
             let permitted = found.perm.iter().filter(|one| one.perm_type() != other);
             permitted.fold(text, |text, permission| text + &keys(permission))
         };
-        let (read, write) = (part("Read", Type::Write), part("Write", Type::Read));
+        let read = part("Read", Type::Write);
+        let write = part("Write", Type::Read);
         format!("Role {name}\n{read}{write}")
     })
     .await
@@ -226,7 +235,8 @@ pub(crate) async fn grant_permission(cx: Context) -> Outcome {
             return Err(Failure::arguments(text));
         }
     };
-    let (name, text) = (cx.given.word(0), cx.given.text(0));
+    let name = cx.given.word(0);
+    let text = cx.given.text(0);
     let (key, range_end) = permitted(&cx.given, 2)?;
     let perm = Some(Permission {
         perm_type: kind.into(),
@@ -239,7 +249,9 @@ pub(crate) async fn grant_permission(cx: Context) -> Outcome {
 }
 
 pub(crate) async fn revoke_permission(cx: Context) -> Outcome {
-    let (role, name, first) = (cx.given.word(0), cx.given.text(0), cx.given.text(1));
+    let role = cx.given.word(0);
+    let name = cx.given.text(0);
+    let first = cx.given.text(1);
     let (key, range_end) = permitted(&cx.given, 1)?;
     let keys = match &*String::from_utf8_lossy(&range_end) {
         "" => format!("key {first}"),
@@ -257,8 +269,10 @@ pub(crate) async fn revoke_permission(cx: Context) -> Outcome {
 
 /// Parses the key range of a permission from the arguments starting at index `at`.
 fn permitted(given: &Arguments, at: usize) -> Outcome<(Bytes, Bytes)> {
-    let (prefix, from_key) = (given.is(Switch::Prefix), given.is(Switch::FromKey));
-    let (key, end) = (given.word(at), given.words.get(at + 1));
+    let prefix = given.is(Switch::Prefix);
+    let from_key = given.is(Switch::FromKey);
+    let key = given.word(at);
+    let end = given.words.get(at + 1);
     let open = Bytes::from(OPEN_END);
     match end {
         _ if prefix && from_key => Err(Failure::arguments(

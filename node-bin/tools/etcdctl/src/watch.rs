@@ -111,7 +111,8 @@ async fn follow(
             print(format!("progress notify: {revision}\n"))?;
         }
         // etcd's Go client does not expose these fields.
-        (response.watch_id, response.cancel_reason) = (0, String::new());
+        response.watch_id = 0;
+        response.cancel_reason = String::new();
         cx.show(WatchRequest::PATH, &response, |response| {
             text(response, cx.is_hex)
         })?;
@@ -201,7 +202,8 @@ async fn interactive(cx: Context, named: &[String; 2]) -> Outcome {
                 let parsed = given(words).and_then(|(_, given)| request(&given, named));
                 match parsed {
                     Ok((request, command)) => {
-                        let (cx, asked) = (&cx, asked.clone());
+                        let cx = &cx;
+                        let asked = asked.clone();
                         let watch = Watch::new(&cx.cluster, request);
                         watches.push(async move { follow(cx, watch, &command, asked).await });
                     }

@@ -133,7 +133,8 @@ impl Backup {
         | Backup::Export { source, .. }
         | Backup::Verify { source, .. }
         | Backup::Prune { source, .. }) = self;
-        let (mut archive, is_json) = (source.open(bar)?, source.write_out == Format::Json);
+        let mut archive = source.open(bar)?;
+        let is_json = source.write_out == Format::Json;
         let (report, outcome) = match self {
             Backup::List(_) => (report::list(&archive)?, Ok(())),
             Backup::Log { log, .. } => return log.run(&archive, is_json),
@@ -204,7 +205,8 @@ impl Log {
             is_json,
             shows_history: self.history.is_none(),
         };
-        let (mut out, mut failed) = (BufWriter::new(io::stdout().lock()), 0);
+        let mut out = BufWriter::new(io::stdout().lock());
+        let mut failed = 0;
         for history in &histories {
             let mut written = Ok(());
             let read = archive.log(history, self.since.unwrap_or(0), &mut |record| {
@@ -251,7 +253,9 @@ fn verify(
     let all = archive.some_histories()?;
     archive.warn_of_gaps(&all, 0)?;
     let mut comparisons = archive.compare_histories(None)?;
-    let (mut reports, mut whole, mut failed) = (Vec::new(), 0, 0);
+    let mut reports = Vec::new();
+    let mut whole = 0;
+    let mut failed = 0;
     for history in &all {
         let verdict = match archive.verify_among(history, &all) {
             Err(error) if !error.concerns_one_history() => return Err(error),

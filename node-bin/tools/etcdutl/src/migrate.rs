@@ -60,7 +60,8 @@ impl Migrate {
     /// Runs the command.
     pub(crate) fn run(&self) -> Result<(), MigrateError> {
         let target = target(&self.target_version)?;
-        let (member, mut is_forced) = (self.data_dir.join("member"), false);
+        let member = self.data_dir.join("member");
+        let mut is_forced = false;
         let before = offline::migrate(&member.join("snap/db"), |present| {
             if present == target {
                 return Ok(target);

@@ -118,7 +118,8 @@ impl Repair {
     }
 
     fn repair(&self, print: &mut dyn FnMut(&str)) -> Result<(), RepairError> {
-        let (wal_dir, output) = (path(&self.wal_dir), path(&self.output));
+        let wal_dir = path(&self.wal_dir);
+        let output = path(&self.output);
         if let Some(output) = &output {
             check_output(output, [Some(&self.data_dir), wal_dir.as_ref()])?;
         }

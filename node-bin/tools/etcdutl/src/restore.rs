@@ -150,7 +150,8 @@ impl Restore {
         let data_dir = path(&self.data_dir);
         let data_dir = data_dir.unwrap_or_else(|| format!("{}.etcd", self.name).into());
         let target = Target::new(data_dir, path(&self.wal_dir))?;
-        let (file, data_dir) = (self.filename.display(), target.data_dir.display());
+        let file = self.filename.display();
+        let data_dir = target.data_dir.display();
         tracing::info!(path = %file, %data_dir, "restoring snapshot");
         let unfinished = target.clone();
         let cleanup =

@@ -78,7 +78,9 @@ impl Batches<'_> {
         keys: &[ListedKey],
         verdicts: &mut Vec<Verdict>,
     ) -> Outcome<Size> {
-        let (mut size, mut total, mut conflicts) = (KEYS_MAX, Size::default(), 0);
+        let mut size = KEYS_MAX;
+        let mut total = Size::default();
+        let mut conflicts = 0;
         while verdicts.len() < keys.len() {
             let rest = &keys[verdicts.len()..];
             let batch = &rest[..size.min(rest.len())];
@@ -110,7 +112,8 @@ impl Batches<'_> {
     /// Attempts a batch, retrying after transient errors. A transaction that got no response may have been applied, or
     /// may be applied later. Retrying it is safe, because it writes only if the keys are unchanged.
     async fn attempt_with_retries(&self, position: usize, keys: &[ListedKey]) -> Outcome<Attempt> {
-        let (begun, mut has_warned) = (Instant::now(), false);
+        let begun = Instant::now();
+        let mut has_warned = false;
         loop {
             let error = match self.attempt(position, keys).await {
                 Ok(attempt) => return Ok(attempt),
@@ -144,7 +147,8 @@ impl Batches<'_> {
         let leases = written.map(|(old, _)| old.lease).filter(|id| *id != 0);
         let leases: BTreeSet<i64> = leases.collect();
         let ended = self.ended(&leases).await?;
-        let (mut txn, mut size) = (TxnRequest::default(), Size::default());
+        let mut txn = TxnRequest::default();
+        let mut size = Size::default();
         let mut has_object = false;
         for (at, (old, present)) in pairs().enumerate() {
             if !verdicts[at].writes() {

@@ -46,7 +46,8 @@ impl Deletions {
         let Some(record) = &event.kv else {
             return;
         };
-        let (key, revision) = (&record.key[..], record.mod_revision);
+        let key = &record.key[..];
+        let revision = record.mod_revision;
         if event.r#type() == EventType::Put {
             let written = (!is_lock(record)).then_some((record.create_revision, revision));
             self.written.insert(key.into(), written);
@@ -125,7 +126,8 @@ impl Deletions {
 fn bursts(deletions: &[Deletion]) -> Vec<Deletion> {
     let mut found = Vec::new();
     for gap in BURST_GAPS {
-        let (mut largest, mut latest) = (Vec::new(), Vec::new());
+        let mut largest = Vec::new();
+        let mut latest = Vec::new();
         let size = |bursts: &[Deletion]| bursts.iter().map(|it| it.keys).max();
         for run in deletions.chunk_by(|a, b| b.first_revision - a.last_revision <= gap) {
             let starts = [0, best_start(run)].into_iter();
@@ -164,11 +166,14 @@ fn best_start(run: &[Deletion]) -> usize {
         let from = run[..at].partition_point(|it| it.first_revision <= step.written);
         gained[from] += step.keys;
     }
-    let (mut keys, mut most, mut best) = (0, 0, 0);
+    let mut keys = 0;
+    let mut most = 0;
+    let mut best = 0;
     for (at, (step, gained)) in run.iter().zip(gained).enumerate() {
         keys += gained;
         if keys > most {
-            (most, best) = (keys, at);
+            most = keys;
+            best = at;
         }
         keys -= step.keys;
     }
@@ -178,7 +183,8 @@ fn best_start(run: &[Deletion]) -> usize {
 /// Merges single-key deletions that occur close together into a series. For example, Kubernetes deletes the objects of
 /// a namespace one at a time.
 fn joined(deletions: Vec<Deletion>) -> Vec<Deletion> {
-    let (mut all, mut open) = (Vec::new(), None::<Deletion>);
+    let mut all = Vec::new();
+    let mut open = None::<Deletion>;
     for next in deletions {
         let is_near =
             |series: &&mut Deletion| next.first_revision - series.last_revision <= GAP_MAX;
@@ -277,7 +283,8 @@ mod tests {
     #[test]
     fn a_burst_includes_its_final_step_and_is_listed_last() {
         for keys in [3_u8, 10, 11, 30] {
-            let (mut history, last) = (Deletions::default(), 12 + i64::from(keys));
+            let mut history = Deletions::default();
+            let last = 12 + i64::from(keys);
             history.delete_at(13..=last);
             let spans = history.spans(0);
             let end = [(last, last, 1), (13, last, usize::from(keys))];

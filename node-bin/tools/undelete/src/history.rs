@@ -100,7 +100,8 @@ async fn gets_no_progress(cluster: &Client, key: &Bytes, start_revision: i64) {
         start_revision,
         ..WatchCreateRequest::default()
     };
-    let (mut watch, mut requests) = (Watch::new(cluster, request), 0);
+    let mut watch = Watch::new(cluster, request);
+    let mut requests = 0;
     while requests <= UNANSWERED_MAX {
         tokio::select! {
             response = watch.next() => {

@@ -89,7 +89,8 @@ impl Report<'_> {
             counts.join(",")
         ))?;
         for (at, (key, name)) in self.listed().enumerate() {
-            let (comma, key) = (if at == 0 { "" } else { "," }, STANDARD.encode(key));
+            let comma = if at == 0 { "" } else { "," };
+            let key = STANDARD.encode(key);
             print(format!(r#"{comma}{{"key":"{key}","verdict":"{name}"}}"#))?;
         }
         print("]}\n")

@@ -75,7 +75,8 @@ impl Restore<'_> {
         // Nothing is printed before this point, so a closed pipe cannot stop the writes halfway.
         let printed = self.print(&findings);
         if let Err(failure) = ended {
-            let (done, all) = (findings.verdicts.len(), self.keys.len());
+            let done = findings.verdicts.len();
+            let all = self.keys.len();
             let text = format!(
                 "{}\nStopped after {done} of {all} keys. It is safe to repeat the command.",
                 failure.text
@@ -94,7 +95,8 @@ impl Restore<'_> {
         };
         let size = self.batches(true).run(&self.keys, planned).await?;
         let shortage = space::shortage(&self.cx.cluster, size).await;
-        (findings.bytes, findings.exceeds_quota) = (size.estimate, shortage.is_some());
+        findings.bytes = size.estimate;
+        findings.exceeds_quota = shortage.is_some();
         let mut obstacles: Vec<_> = shortage.into_iter().chain(unreadable(planned)).collect();
         let mut writes = self.keys.iter().zip(planned.iter());
         if writes.any(|(listed, it)| it.writes() && self.registry.contains(&listed.key)) {

@@ -48,7 +48,8 @@ pub(super) async fn search(
         );
     }
     for deletion in &deletions {
-        let (what, command) = (described(deletion, cx.is_hex), command(deletion));
+        let what = described(deletion, cx.is_hex);
+        let command = command(deletion);
         text += &format!("\n{what}\n  {command}\n");
     }
     text += match deletions.is_empty() {

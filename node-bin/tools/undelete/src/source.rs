@@ -141,7 +141,8 @@ impl Source {
             return Ok(());
         };
         let bar = progress::counter("values read", keys.len() as u64);
-        let (spool, mut size) = (spool.insert(Spool::create()?), KEYS_MAX);
+        let spool = spool.insert(Spool::create()?);
+        let mut size = KEYS_MAX;
         while let Some(batch) = keys[spool.len()..].chunks(size).next() {
             match old_records(cluster, batch, *revision).await {
                 Err(RecordError::Call(error)) if is_too_large(&error) && size > 1 => size /= 2,

@@ -20,7 +20,8 @@ pub(super) struct Spool {
 
 impl Spool {
     pub(super) fn create() -> io::Result<Spool> {
-        let (file, ends) = (tempfile::tempfile()?, Vec::new());
+        let file = tempfile::tempfile()?;
+        let ends = Vec::new();
         let sizes = rustix::fs::fstatvfs(&file)?;
         let bytes_max = sizes.f_bavail.saturating_mul(sizes.f_frsize) / SPACE_DIVISOR;
         Ok(Spool {
@@ -35,7 +36,8 @@ impl Spool {
     }
 
     pub(super) fn push(&mut self, record: &KeyValue) -> io::Result<()> {
-        let (at, bytes) = (self.start(self.len()), record.encode_to_vec());
+        let at = self.start(self.len());
+        let bytes = record.encode_to_vec();
         let end = at + bytes.len() as u64;
         if end > self.bytes_max {
             return Err(io::Error::other(
@@ -72,7 +74,8 @@ mod tests {
             value: value.into(),
             ..KeyValue::default()
         };
-        let (mut spool, records) = (Spool::create().unwrap(), ["a", "bc"].map(record));
+        let mut spool = Spool::create().unwrap();
+        let records = ["a", "bc"].map(record);
         spool.bytes_max = 8;
         records.iter().for_each(|own| spool.push(own).unwrap());
         spool.push(&record("d")).unwrap_err();

@@ -143,10 +143,8 @@ mod tests {
             (1, 1, Overwrite),
             (1, 0, Overwrite),
         ] {
-            let (old, present) = (
-                record("k", "old", old_lease, 2),
-                record("k", "new", lease, 5),
-            );
+            let old = record("k", "old", old_lease, 2);
+            let present = record("k", "new", lease, 5);
             assert_eq!(
                 rules.verdict(&old, Some(&present)),
                 expected,

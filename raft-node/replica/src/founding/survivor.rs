@@ -71,7 +71,8 @@ impl Survivor {
     /// Queries the other members. Fails if the old cluster still has a quorum, or if another member may have commands
     /// that this one is missing.
     pub(crate) async fn check(&self, client: &Client) -> Result<(), StartError> {
-        let (id, cluster) = (self.settings.id, self.snapshots.cluster);
+        let id = self.settings.id;
+        let cluster = self.snapshots.cluster;
         let answers = port::ask(client, &self.urls, self.settings.report_timeout()).await;
         let mut reports = Vec::from_iter(answers.into_iter().flatten());
         boot::check_not_replaced(cluster, &reports)?;
@@ -133,7 +134,8 @@ impl Survivor {
         // Check the cluster name before applying any command, because the application may make the command durable
         // immediately.
         super::check_name(&bookmark, new)?;
-        let (first, ahead) = (bookmark.index, directory::applied_index(&*state)?);
+        let first = bookmark.index;
+        let ahead = directory::applied_index(&*state)?;
         for entry in self
             .log
             .entries()

@@ -39,7 +39,9 @@ impl Writing {
     ) -> io::Result<Writing> {
         let (done, result) = sync_channel(1);
         let is_cancelled = Arc::<AtomicBool>::default();
-        let (snapshots, head, flag) = (snapshots.clone(), bookmark.head(), is_cancelled.clone());
+        let snapshots = snapshots.clone();
+        let head = bookmark.head();
+        let flag = is_cancelled.clone();
         let write = move || {
             let written = snapshots.write(&head, is_kept, |to| {
                 view(&mut Cancellable(to, &flag))?;

@@ -97,7 +97,9 @@ impl Saved {
 
     /// Cancels any snapshot in progress, which drops the view and whatever it shares with the state.
     pub(super) fn cancel(&mut self) {
-        (self.writing, self.ready, self.overdue) = (None, None, None);
+        self.writing = None;
+        self.ready = None;
+        self.overdue = None;
     }
 }
 
@@ -115,7 +117,8 @@ impl<S: Application> Machine<S> {
         } else if S::HAS_DISK {
             if is_urgent || self.saved.unsent.is_none_or(|at| at.elapsed() > UNSENT_MAX) {
                 self.commit_or_give_up();
-                (self.saved.newest, self.saved.ready) = (None, Some(self.bookmark.snapshot()));
+                self.saved.newest = None;
+                self.saved.ready = Some(self.bookmark.snapshot());
             }
         } else if !self.is_pausing() {
             match self.view() {
@@ -206,7 +209,8 @@ impl<S: Application> Machine<S> {
             return;
         }
         self.commit_or_give_up();
-        let (id, path) = (self.shared.id, snapshots.diverged_path());
+        let id = self.shared.id;
+        let path = snapshots.diverged_path();
         let written = snapshots.write_diverged(&self.bookmark.head(), |to| self.write_state(to));
         self.saved.cannot_keep = written.is_err();
         match written {
@@ -231,10 +235,8 @@ impl<S: Application> Machine<S> {
         self.saved.damage = opened.as_ref().err().and_then(Damage::of_read);
         let mut opened = opened.map_err(failed)?;
         // A sender running an earlier release omits how the cluster was bootstrapped, so keep the local record.
-        let (own, sent) = (
-            &self.bookmark.membership.beginning,
-            &mut opened.bookmark.membership.beginning,
-        );
+        let own = &self.bookmark.membership.beginning;
+        let sent = &mut opened.bookmark.membership.beginning;
         if own.is_continued && !sent.is_continued {
             sent.clone_from(own);
         }
@@ -244,7 +246,8 @@ impl<S: Application> Machine<S> {
         let (state, bookmark) = self.saved.restore(old, opened).map_err(failed)?;
         self.shared.subscribers.interrupt();
         *self.shared.state.write() = Some(state);
-        (self.bookmark, self.ahead) = (bookmark, 0);
+        self.bookmark = bookmark;
+        self.ahead = 0;
         self.report_full_disk(false);
         Ok(())
     }
@@ -291,7 +294,8 @@ impl<S: Application> Machine<S> {
     }
 
     fn write_file(&mut self, is_kept: bool) -> Result<(), SnapshotError> {
-        let (begun, head) = (Instant::now(), self.bookmark.head());
+        let begun = Instant::now();
+        let head = self.bookmark.head();
         let written = self
             .saved
             .snapshots
@@ -344,7 +348,8 @@ impl<S: Application> Machine<S> {
         let error = match written {
             Ok(file) => {
                 self.saved.newest = Some((snapshot.clone(), file));
-                (self.saved.failures, self.saved.retry_at) = (0, None);
+                self.saved.failures = 0;
+                self.saved.retry_at = None;
                 self.saved.unsent = (!is_kept).then(Instant::now);
                 if is_kept {
                     self.saved.ready = Some(snapshot);

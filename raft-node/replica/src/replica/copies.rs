@@ -42,8 +42,11 @@ impl<S: Application> Replica<S> {
     /// the backup, so run it on a follower. If members have [diverged](crate::Builder::compare_states_every), this
     /// method refuses to overwrite an existing file.
     pub async fn backup(&self, path: impl Into<PathBuf>) -> Result<u64, Error> {
-        let (shared, path, deadline) = (&self.running.shared, path.into(), self.deadline());
-        let (known, snapshots) = (path.clone(), self.running.snapshots.clone());
+        let shared = &self.running.shared;
+        let path = path.into();
+        let deadline = self.deadline();
+        let known = path.clone();
+        let snapshots = self.running.snapshots.clone();
         let differs = !shared.different.lock().is_empty();
         let is_protected = move || known.exists() && (differs || snapshots.has_diverged());
         if spawn_blocking(is_protected).await.unwrap_or(true) {
@@ -55,7 +58,8 @@ impl<S: Application> Replica<S> {
             ))
             .into());
         }
-        let (request, (reply, answer)) = (shared.request_id(), oneshot::channel());
+        let request = shared.request_id();
+        let (reply, answer) = oneshot::channel();
         let data = entry::mark(request, shared.id, Mark::Backup);
         {
             let mut wishes = shared.backups.lock();

@@ -61,7 +61,8 @@ impl<S: Application> Replica<S> {
         id: impl Into<MemberId>,
         url: impl Into<String>,
     ) -> Result<(), Error> {
-        let (id, url) = (id.into(), self.checked(url.into())?);
+        let id = id.into();
+        let url = self.checked(url.into())?;
         if self.running.shared.url_of(id, url.clone()) != url {
             let text = format!(
                 "`addresses` overrides the URL of member {}; restart the members without that override first",
@@ -75,7 +76,8 @@ impl<S: Application> Replica<S> {
     /// Transfers leadership to another voter. This must be called on the leader. Commands wait during the transfer, for
     /// at most one election timeout.
     pub async fn hand_over(&self, to: impl Into<MemberId>) -> Result<(), Error> {
-        let (to, until) = (to.into(), self.end_of_try(self.deadline()));
+        let to = to.into();
+        let until = self.end_of_try(self.deadline());
         self.check_running()?;
         if self.status().leader == Some(to) {
             return Ok(());
@@ -124,8 +126,10 @@ impl<S: Application> Replica<S> {
 
     async fn change(&self, id: MemberId, change: Change) -> Result<(), Error> {
         let _request = self.begin_request()?;
-        let (deadline, mut may_still_apply) = (self.deadline(), false);
-        let (mut refusal, mut first_index) = (None, None);
+        let deadline = self.deadline();
+        let mut may_still_apply = false;
+        let mut refusal = None;
+        let mut first_index = None;
         loop {
             let Err(mut error) = self
                 .try_change(id, &change, &mut first_index, deadline)

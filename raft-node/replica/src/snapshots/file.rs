@@ -108,7 +108,8 @@ pub(crate) struct SnapshotFile {
 
 impl SnapshotFile {
     pub(super) fn new(file: Box<dyn DiskFile>) -> io::Result<Arc<SnapshotFile>> {
-        let (bytes, is_damaged) = (file.size()?, AtomicBool::new(false));
+        let bytes = file.size()?;
+        let is_damaged = AtomicBool::new(false);
         if bytes <= CHECKSUM_BYTES {
             return Err(invalid("the file is truncated"));
         }

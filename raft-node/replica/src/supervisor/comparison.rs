@@ -57,7 +57,8 @@ impl<S: Application> Running<S> {
             if let Some(found) = compare(&own, &reports).filter(|found| found.overrules(&last)) {
                 last = found;
             }
-            let (standing, different) = (last.standing(), last.different());
+            let standing = last.standing();
+            let different = last.different();
             gauge.set(u8::from(!different.is_empty()));
             shared.standing.send_replace(standing);
             let was_known =

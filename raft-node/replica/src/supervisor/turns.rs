@@ -32,7 +32,8 @@ impl<S: Application> Running<S> {
 
     /// Waits until this member gets the snapshot slot or no longer needs it.
     async fn claim(&self) {
-        let (turn, tick) = (&self.shared.turn, self.settings.election_timeout / 10);
+        let turn = &self.shared.turn;
+        let tick = self.settings.election_timeout / 10;
         let leads = || self.node.status().leader == Some(self.shared.id);
         if leads() && self.shared.membership().members().count() > 1 {
             // Let the followers claim first, because they learn slightly later that their snapshots are due.
@@ -79,7 +80,8 @@ impl<S: Application> Running<S> {
         while let Some(to) = self.node.successor(&excluded).await
             && self.node.transfer_leadership(to).await.is_ok()
         {
-            let (mut leadership, begun) = (self.node.leadership(), Instant::now());
+            let mut leadership = self.node.leadership();
+            let begun = Instant::now();
             let mut elected = async || {
                 let elected = leadership.wait_for(|now| now.leader.is_some() && !now.is_self);
                 timeout(self.settings.election_timeout * 3 / 2, elected)

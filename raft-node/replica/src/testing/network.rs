@@ -82,10 +82,8 @@ impl Connector for Port {
         user_timeout: Duration,
     ) -> BoxFuture<'a, io::Result<BoxIo>> {
         Box::pin(async move {
-            let (here, there) = (
-                self.network.plug(&self.own),
-                self.network.plug(to.authority()),
-            );
+            let here = self.network.plug(&self.own);
+            let there = self.network.plug(to.authority());
             if here.is_cancelled() || there.is_cancelled() {
                 return Err(io::ErrorKind::NetworkUnreachable.into());
             }

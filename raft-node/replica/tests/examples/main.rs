@@ -62,7 +62,8 @@ fn the_queue_survives_kills() {
     if env::var_os(IS_EXAMPLE).is_some() {
         return queue::main().unwrap();
     }
-    let (root, members) = (tempfile::tempdir().unwrap(), &URLS[..3]);
+    let root = tempfile::tempdir().unwrap();
+    let members = &URLS[..3];
     let start = |id| Process::start("the_queue_survives_kills", id, root.path(), members);
     let [mut one, mut two, three] = [1, 2, 3].map(start);
     // A repeated line pushes twice, so the list before the kills says what must survive.
@@ -86,7 +87,8 @@ fn sqlite_survives_kills() {
     if env::var_os(IS_EXAMPLE).is_some() {
         return sqlite::main().unwrap();
     }
-    let (root, members) = (tempfile::tempdir().unwrap(), &URLS[3..]);
+    let root = tempfile::tempdir().unwrap();
+    let members = &URLS[3..];
     let start = |id| Process::start("sqlite_survives_kills", id, root.path(), members);
     let [mut one, two, three] = [1, 2, 3].map(start);
     drop(three);

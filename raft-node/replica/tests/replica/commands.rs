@@ -70,7 +70,8 @@ async fn acknowledged_commands_survive_power_losses_and_apply_once() {
 #[tokio::test]
 async fn a_token_is_known_after_snapshots_and_at_a_new_member() {
     let mut cluster = cluster(1).await;
-    let (replica, token) = (cluster.replica(1), Token::from(7));
+    let replica = cluster.replica(1);
+    let token = Token::from(7);
     fill(&replica, 0..3).await;
     assert_eq!(
         surely(async || replica.propose_once(token, 3).await).await,
@@ -190,7 +191,8 @@ async fn a_command_that_cannot_be_read_back_never_reaches_the_log() {
         text: String,
     }
     let cluster = Cluster::start(1, |_| Echo::<Lopsided>(Default::default())).await;
-    let (replica, text) = (cluster.replica(1), String::new());
+    let replica = cluster.replica(1);
+    let text = String::new();
     let error = replica.propose(Lopsided { text }).await.unwrap_err();
     assert!(
         error.to_string().contains("missing field `text`"),

@@ -46,10 +46,10 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 
 #[tokio::test]
 async fn a_damaged_or_foreign_directory_is_refused_and_stays_as_it_is() {
-    let (root, members) = (tempfile::tempdir().unwrap(), urls("http", 2));
-    let (dir, own) = (root.path().join("1"), || {
-        builder(1, root.path()).bootstrap(members[..1].to_vec())
-    });
+    let root = tempfile::tempdir().unwrap();
+    let members = urls("http", 2);
+    let dir = root.path().join("1");
+    let own = || builder(1, root.path()).bootstrap(members[..1].to_vec());
     let replica = start(own()).await;
     fill(&replica, 0..30).await;
     until(|| replica.status().snapshot_index > 20).await;
@@ -96,13 +96,15 @@ async fn a_damaged_or_foreign_directory_is_refused_and_stays_as_it_is() {
 
 #[tokio::test]
 async fn an_idle_member_ends_when_its_log_or_its_snapshots_are_moved_away() {
-    let (root, members) = (tempfile::tempdir().unwrap(), urls("http", 1));
+    let root = tempfile::tempdir().unwrap();
+    let members = urls("http", 1);
     let own = || builder(1, root.path()).bootstrap(members.clone());
     for part in ["1/wal", "1/snap"] {
         let replica = start(own()).await;
         fill(&replica, 0..30).await;
         until(|| replica.status().snapshot_index > 20).await;
-        let (dir, aside) = (root.path().join(part), root.path().join("aside"));
+        let dir = root.path().join(part);
+        let aside = root.path().join("aside");
         fs::rename(&dir, &aside).unwrap();
         let ended = awaited(replica.ended()).await.to_string();
         assert!(ended.contains("add a learner"), "{ended}");
@@ -117,7 +119,8 @@ async fn an_idle_member_ends_when_its_log_or_its_snapshots_are_moved_away() {
 async fn a_directory_from_a_failed_start_survives_a_power_loss() {
     // Each disk loses another part of what is not synced.
     for seed in 0..4 {
-        let (disk, members) = (FaultDisk::new(seed), urls("http", 1));
+        let disk = FaultDisk::new(seed);
+        let members = urls("http", 1);
         let on = |disk: &FaultDisk| {
             builder(1, "/var/lib".as_ref())
                 .bootstrap(members.clone())
@@ -139,14 +142,17 @@ async fn a_directory_from_a_failed_start_survives_a_power_loss() {
 
 #[tokio::test]
 async fn a_wiped_member_is_refused_however_it_starts() {
-    let (root, members) = (tempfile::tempdir().unwrap(), urls("http", 3));
-    let (root, url) = (root.path(), |id: usize| members[id - 1].1.clone());
+    let root = tempfile::tempdir().unwrap();
+    let members = urls("http", 3);
+    let root = root.path();
+    let url = |id: usize| members[id - 1].1.clone();
     let founder = || builder(1, root).bootstrap(members[..1].to_vec());
     let one = start(founder()).await;
     surely(async || one.add_learner(2, url(2)).await).await;
     surely(async || one.add_learner(3, url(3)).await).await;
     let joiner = |id: usize| builder(id as u64, root).listen(url(id)).join(url(1));
-    let (two, three) = (start(joiner(2)).await, start(joiner(3)).await);
+    let two = start(joiner(2)).await;
+    let three = start(joiner(3)).await;
     until(|| one.members().iter().all(|member| member.has_started)).await;
 
     three.stop().await.unwrap();
@@ -213,7 +219,8 @@ async fn the_leader_of_an_older_cluster_stops_a_sole_member_that_has_data() {
 
 #[tokio::test]
 async fn a_wiped_first_member_is_refused_and_a_removed_one_is_told() {
-    let (root, members) = (tempfile::tempdir().unwrap(), urls("http", 3));
+    let root = tempfile::tempdir().unwrap();
+    let members = urls("http", 3);
     let member = |id| builder(id, root.path()).bootstrap(members.clone());
     // It waits so long for the answers of the others.
     let patient = |id| member(id).election_timeout(Duration::from_secs(30));
@@ -231,7 +238,8 @@ async fn a_wiped_first_member_is_refused_and_a_removed_one_is_told() {
     .await;
     replicas[2].stop().await.unwrap();
 
-    let (dir, aside) = (root.path().join("3"), root.path().join("aside"));
+    let dir = root.path().join("3");
+    let aside = root.path().join("aside");
     fs::rename(&dir, &aside).unwrap();
     assert!(matches!(refusal(patient(3)).await, StartError::LostData(_)));
     let another_list = patient(3).bootstrap(members[1..].to_vec());
@@ -276,7 +284,8 @@ async fn stop(replicas: &[Replica<List>]) {
 
 #[tokio::test]
 async fn a_member_of_an_earlier_cluster_is_refused() {
-    let (root, members) = (tempfile::tempdir().unwrap(), urls("http", 3));
+    let root = tempfile::tempdir().unwrap();
+    let members = urls("http", 3);
     let member = |id| builder(id, root.path()).bootstrap(members.clone());
     let patient = |id| member(id).election_timeout(Duration::from_secs(30));
     stop(&found(member, &[1, 2, 3]).await).await;
@@ -311,7 +320,8 @@ async fn a_member_of_an_earlier_cluster_is_refused() {
 
 #[tokio::test]
 async fn a_wiped_member_that_starts_first_does_not_vote() {
-    let (root, members) = (tempfile::tempdir().unwrap(), urls("http", 3));
+    let root = tempfile::tempdir().unwrap();
+    let members = urls("http", 3);
     let member = |id| builder(id, root.path()).bootstrap(members.clone());
     let replicas = found(member, &[1, 2, 3]).await;
     stop(&replicas[2..]).await;
@@ -321,7 +331,8 @@ async fn a_wiped_member_that_starts_first_does_not_vote() {
 
     // The log of this start must not count as its own at the next one.
     stop(&[start(member(2)).await]).await;
-    let (two, three) = (start(member(2)).await, start(member(3)).await);
+    let two = start(member(2)).await;
+    let three = start(member(3)).await;
     let ended = awaited(two.ended()).await;
     assert!(ended.to_string().contains("lost data"), "{ended}");
     assert_eq!(two.status().term, 1);
@@ -334,8 +345,10 @@ async fn a_wiped_member_that_starts_first_does_not_vote() {
 
 #[tokio::test]
 async fn wrong_settings_are_named_and_leave_no_directory() {
-    let (root, members) = (tempfile::tempdir().unwrap(), urls("http", 2));
-    let (one, two) = (members[0].1.as_str(), members[1].1.as_str());
+    let root = tempfile::tempdir().unwrap();
+    let members = urls("http", 2);
+    let one = members[0].1.as_str();
+    let two = members[1].1.as_str();
     let new = || builder(1, root.path()).timeout(Duration::from_millis(1));
     for (builder, words) in [
         (new(), "call `listen`"),

@@ -15,7 +15,8 @@ use crate::support::{awaited, cluster, fill, once, surely, until};
 #[tokio::test]
 async fn a_subscription_goes_on_from_its_read_until_a_snapshot_or_the_end() {
     let cluster = cluster(3).await;
-    let (one, two) = (cluster.replica(1), cluster.replica(2));
+    let one = cluster.replica(1);
+    let two = cluster.replica(2);
     let following = async {
         fill(&one, 100..101).await;
         loop {
@@ -116,7 +117,8 @@ async fn the_member_with_another_state_is_named() {
         builder.compare_states_every(Duration::from_millis(200))
     })
     .await;
-    let (one, three) = (cluster.replica(1), cluster.replica(3));
+    let one = cluster.replica(1);
+    let three = cluster.replica(3);
     cluster.compare_states().await.unwrap();
     surely(async || cluster.leader().await.hand_over(3).await).await;
     once(&one, Raw(vec![0])).await;
@@ -147,10 +149,8 @@ async fn the_member_with_another_state_is_named() {
 
 #[tokio::test]
 async fn a_state_that_differs_is_saved_and_protects_backups_over_a_restart() {
-    let (root, urls) = (
-        tempfile::tempdir().unwrap(),
-        crate::addresses::urls("http", 3),
-    );
+    let root = tempfile::tempdir().unwrap();
+    let urls = crate::addresses::urls("http", 3);
     let start = |id: u64| {
         let builder = crate::support::builder(id, root.path()).bootstrap(urls[..2].to_vec());
         builder
@@ -158,7 +158,9 @@ async fn a_state_that_differs_is_saved_and_protects_backups_over_a_restart() {
             .start(Sum { sum: 0, fault: id })
     };
     let (one, two) = tokio::join!(start(1), start(2));
-    let (one, two, file) = (one.unwrap(), two.unwrap(), root.path().join("nightly"));
+    let one = one.unwrap();
+    let two = two.unwrap();
+    let file = root.path().join("nightly");
     surely(async || two.backup(&file).await).await;
     once(&one, Raw(vec![0])).await;
     let kept = |id: u64| root.path().join(format!("{id}/diverged.backup"));
@@ -198,7 +200,8 @@ async fn a_tie_keeps_no_member_from_catching_up() {
     .await;
     cluster.compare_states().await.unwrap();
     cluster.power_loss(3).await;
-    let (one, two) = (cluster.replica(1), cluster.replica(2));
+    let one = cluster.replica(1);
+    let two = cluster.replica(2);
     for _ in 0..30 {
         once(&one, Raw(vec![0])).await;
     }
@@ -234,7 +237,8 @@ impl Persistent for Eager {
 
     fn apply(&mut self, amount: u64) -> io::Result<()> {
         let mut durable = self.0.lock().unwrap();
-        (durable.sum, durable.index) = (durable.sum + amount, self.1);
+        durable.sum = durable.sum + amount;
+        durable.index = self.1;
         Ok(())
     }
 

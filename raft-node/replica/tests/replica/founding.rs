@@ -24,7 +24,8 @@ async fn refusal(builder: Builder<List>) -> String {
 
 #[tokio::test]
 async fn the_first_state_reaches_a_later_member_and_a_later_start() {
-    let (root, members) = (tempfile::tempdir().unwrap(), urls("http", 2));
+    let root = tempfile::tempdir().unwrap();
+    let members = urls("http", 2);
     let first = || builder(1, root.path()).bootstrap(members[..1].to_vec());
     first()
         .start(List(vec![7]))
@@ -41,7 +42,8 @@ async fn the_first_state_reaches_a_later_member_and_a_later_start() {
 
 #[tokio::test]
 async fn a_first_member_with_another_state_is_refused() {
-    let (root, members) = (tempfile::tempdir().unwrap(), urls("http", 3));
+    let root = tempfile::tempdir().unwrap();
+    let members = urls("http", 3);
     let first = |id| builder(id, root.path()).bootstrap(members.clone());
     let one = first(1).start(List(vec![7])).await.unwrap();
     let two = first(2).start(List(vec![7])).await.unwrap();
@@ -56,7 +58,8 @@ async fn a_first_member_with_another_state_is_refused() {
 
 #[tokio::test]
 async fn a_power_loss_at_any_step_of_a_founding_keeps_the_first_state() {
-    let (root, members) = (tempfile::tempdir().unwrap(), urls("http", 1));
+    let root = tempfile::tempdir().unwrap();
+    let members = urls("http", 1);
     let first = |disk: &FaultDisk| {
         builder(1, root.path())
             .bootstrap(members.clone())
@@ -93,8 +96,10 @@ async fn a_power_loss_at_any_step_of_a_founding_keeps_the_first_state() {
 
 #[tokio::test]
 async fn a_backup_founds_a_cluster_that_knows_its_tokens() {
-    let (root, members) = (tempfile::tempdir().unwrap(), urls("http", 2));
-    let (root, file) = (root.path(), root.path().join("backup"));
+    let root = tempfile::tempdir().unwrap();
+    let members = urls("http", 2);
+    let file = root.path().join("backup");
+    let root = root.path();
     let old = || builder(1, root).bootstrap(members[..1].to_vec());
     let replica = start(old()).await;
     let token = replica.token();
@@ -131,7 +136,8 @@ async fn a_backup_founds_a_cluster_that_knows_its_tokens() {
     assert!(!root.join("new").exists());
     fs::write(&file, whole).unwrap();
 
-    let (one, two) = (start(new(1)).await, start(new(2)).await);
+    let one = start(new(1)).await;
+    let two = start(new(2)).await;
     assert_eq!(surely(async || one.propose_once(token, 7).await).await, 0);
     fill(&one, 9..10).await;
     two.stop().await.unwrap();
@@ -141,7 +147,8 @@ async fn a_backup_founds_a_cluster_that_knows_its_tokens() {
 
 #[tokio::test]
 async fn the_survivor_with_the_newest_log_recovers_and_old_members_stay_out() {
-    let (root, members) = (tempfile::tempdir().unwrap(), urls("http", 5));
+    let root = tempfile::tempdir().unwrap();
+    let members = urls("http", 5);
     let old = |id| builder(id, root.path()).bootstrap(members.clone());
     let new = |id: u64| {
         let alone =

@@ -31,7 +31,8 @@ async fn a_cluster_grows_from_one_member_and_shrinks_to_another() {
     let mut cluster = cluster(1).await;
     let one = cluster.replica(1);
     fill(&one, 0..30).await;
-    let (two, three) = (cluster.add_learner().await, cluster.add_learner().await);
+    let two = cluster.add_learner().await;
+    let three = cluster.add_learner().await;
     once(&two, 30).await;
     assert_eq!(roles(&two), [(1, false), (2, true), (3, true)]);
     for id in [2, 3, 3] {
@@ -74,7 +75,8 @@ async fn changes_that_are_impossible_or_unsafe_are_refused() {
     let hurried =
         |builder: raft_node_replica::Builder<List>| builder.timeout(Duration::from_millis(500));
     let cluster = Cluster::start_with(3, |_| List::default(), hurried).await;
-    let (one, url) = (cluster.replica(1), "http://10.0.0.4:2380");
+    let one = cluster.replica(1);
+    let url = "http://10.0.0.4:2380";
     for id in [0, 2] {
         assert_eq!(
             refusal(async || one.add_learner(id, url).await).await,
@@ -132,7 +134,8 @@ async fn the_leader_hands_over() {
     let cluster = cluster(3).await;
     let first = cluster.leader().await.id();
     let next = cluster.replica(1 + first.0 % 3);
-    let (mut leadership, term) = (next.leadership(), next.status().term);
+    let mut leadership = next.leadership();
+    let term = next.status().term;
     awaited(async { while cluster.leader().await.hand_over(next.id()).await.is_err() {} }).await;
     assert!(
         awaited(leadership.wait_for(|now| now.is_self || now.term > term + 1))

@@ -17,7 +17,8 @@ use crate::{
 
 #[tokio::test]
 async fn an_existing_database_grows_into_a_cluster_and_is_backed_up_recovered_and_adopted() {
-    let (root, members) = (tempfile::tempdir().unwrap(), urls("http", 2));
+    let root = tempfile::tempdir().unwrap();
+    let members = urls("http", 2);
     let path = |name: &str| root.path().join(name);
     let database = |name| OnDisk(Database::open(&path(name)).unwrap());
     let founder = |name| {
@@ -97,7 +98,8 @@ async fn an_existing_database_grows_into_a_cluster_and_is_backed_up_recovered_an
 
 #[tokio::test]
 async fn a_database_is_sent_to_a_new_member_and_must_fit_its_log() {
-    let (root, members) = (tempfile::tempdir().unwrap(), urls("http", 2));
+    let root = tempfile::tempdir().unwrap();
+    let members = urls("http", 2);
     let own = |id: u64| root.path().join(format!("database-{id}"));
     let database = |id| OnDisk(Database::open(&own(id)).unwrap());
     let first = || builder(1, root.path()).bootstrap(members[..1].to_vec());

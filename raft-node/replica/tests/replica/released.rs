@@ -43,7 +43,8 @@ impl Replicated for Paid {
 #[tokio::test]
 async fn a_directory_of_the_last_release_opens_whole_and_takes_a_new_member() {
     for (name, count) in [("log", 5), ("snapshot", 30)] {
-        let (root, members) = (tempfile::tempdir().unwrap(), urls("http", 2));
+        let root = tempfile::tempdir().unwrap();
+        let members = urls("http", 2);
         let fixture = Path::new(env!("CARGO_MANIFEST_DIR"))
             .join("tests/fixtures/ce58276")
             .join(name);

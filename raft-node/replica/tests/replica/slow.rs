@@ -77,7 +77,8 @@ async fn a_slow_snapshot_causes_only_transient_errors() {
     let (cluster, gate) = cluster(2, Duration::from_millis(500), 20).await;
     // The follower has the first turn.
     let follower = 3 - cluster.leader().await.id().0;
-    let (replica, stuck) = (cluster.replica(follower), Health::Unwell(Trouble::Stuck));
+    let replica = cluster.replica(follower);
+    let stuck = Health::Unwell(Trouble::Stuck);
     awaited(async {
         while *replica.health().borrow() != stuck || !gate.is_reached.load(SeqCst) {
             if let Err(error) = replica.propose(false).await {
@@ -101,11 +102,13 @@ async fn a_slow_snapshot_causes_only_transient_errors() {
 #[tokio::test]
 async fn readers_that_wait_for_a_command_do_not_block_their_thread() {
     let (cluster, gate) = cluster(1, TIMEOUT * 2, 1000).await;
-    let (replica, proposer) = (cluster.replica(1), cluster.replica(1));
+    let replica = cluster.replica(1);
+    let proposer = cluster.replica(1);
     let command = tokio::spawn(async move { proposer.propose(true).await });
     until(|| gate.is_reached.load(SeqCst)).await;
 
-    let (mut first, begun) = (pin!(replica.read_local(|_| ())), Instant::now());
+    let mut first = pin!(replica.read_local(|_| ()));
+    let begun = Instant::now();
     assert_eq!(first.as_mut().now_or_never(), None);
     // A millisecond for each would be too much.
     for _ in 0..TIMEOUT.as_millis() {

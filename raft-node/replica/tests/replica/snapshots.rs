@@ -51,7 +51,8 @@ impl Replicated for Blocks {
 
     fn restore(from: &mut dyn Read) -> io::Result<Self> {
         ALIVE_AT_RESTORE.fetch_max(ALIVE.load(SeqCst), SeqCst);
-        let (mut count, mut block) = (0, vec![0; 1 << 20]);
+        let mut count = 0;
+        let mut block = vec![0; 1 << 20];
         while from.read(&mut block[..1])? == 1 {
             from.read_exact(&mut block[1..])?;
             assert!(block == vec![count; 1 << 20]);
@@ -83,7 +84,8 @@ async fn a_snapshot_of_many_chunks_replaces_the_state_without_a_second_copy() {
 
 #[tokio::test]
 async fn a_leader_whose_snapshot_is_damaged_sends_a_new_one() {
-    let (disk, members) = (FaultDisk::new(1), urls("http", 2));
+    let disk = FaultDisk::new(1);
+    let members = urls("http", 2);
     let first = builder(1, "/".as_ref()).bootstrap(members[..1].to_vec());
     let one = first
         .disk(disk.clone())

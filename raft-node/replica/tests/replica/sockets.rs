@@ -24,8 +24,10 @@ fn certificate() -> [String; 3] {
 
 #[tokio::test]
 async fn members_with_tls_from_files_and_from_memory_keep_a_stranger_out() {
-    let (root, members) = (tempfile::tempdir().unwrap(), urls("https", 3));
-    let (root, [cert, key, ca]) = (root.path(), certificate());
+    let root = tempfile::tempdir().unwrap();
+    let members = urls("https", 3);
+    let root = root.path();
+    let [cert, key, ca] = certificate();
     for (name, text) in [("cert", &cert), ("key", &key), ("ca", &ca)] {
         fs::write(root.join(name), text).unwrap();
     }
@@ -58,7 +60,8 @@ async fn members_with_tls_from_files_and_from_memory_keep_a_stranger_out() {
 
 #[tokio::test]
 async fn the_lack_of_a_leader_names_a_refused_certificate() {
-    let (root, members) = (tempfile::tempdir().unwrap(), urls("https", 2));
+    let root = tempfile::tempdir().unwrap();
+    let members = urls("https", 2);
     let start = async |id| {
         let [cert, key, ca] = certificate();
         let first = builder(id, root.path()).bootstrap(members.clone());
@@ -67,7 +70,8 @@ async fn the_lack_of_a_leader_names_a_refused_certificate() {
             .timeout(std::time::Duration::from_secs(1));
         first.start(List::default()).await.unwrap()
     };
-    let (one, _two) = (start(1).await, start(2).await);
+    let one = start(1).await;
+    let _two = start(2).await;
     let names_it =
         |text: String| text.contains("member 2 at https") && text.contains("certificate");
     awaited(async { while !names_it(one.read(|_| ()).await.unwrap_err().to_string()) {} }).await;
@@ -75,7 +79,8 @@ async fn the_lack_of_a_leader_names_a_refused_certificate() {
 
 #[tokio::test]
 async fn a_member_whose_own_certificate_is_refused_names_that_cause() {
-    let (root, members) = (tempfile::tempdir().unwrap(), urls("https", 2));
+    let root = tempfile::tempdir().unwrap();
+    let members = urls("https", 2);
     let authority = Authority::new("authority");
     let start = async |id, address: &str| {
         let names = CertificateParams::new([address.into()]).unwrap();
@@ -86,14 +91,16 @@ async fn a_member_whose_own_certificate_is_refused_names_that_cause() {
             .timeout(std::time::Duration::from_secs(1));
         first.start(List::default()).await.unwrap()
     };
-    let (_one, two) = (start(1, "127.0.0.1").await, start(2, "127.0.0.9").await);
+    let _one = start(1, "127.0.0.1").await;
+    let two = start(2, "127.0.0.9").await;
     let names_it = |text: String| text.contains("rejected this member's certificate");
     awaited(async { while !names_it(two.read(|_| ()).await.unwrap_err().to_string()) {} }).await;
 }
 
 #[tokio::test]
 async fn all_members_get_new_addresses_while_they_are_down() {
-    let (root, all) = (tempfile::tempdir().unwrap(), urls("http", 6));
+    let root = tempfile::tempdir().unwrap();
+    let all = urls("http", 6);
     let new = Vec::from_iter(all[3..].iter().map(|(id, url)| (id - 3, url.clone())));
     let old = |id| builder(id, root.path()).bootstrap(all[..3].to_vec());
     let moved = |id| old(id).addresses(new.clone());
@@ -123,7 +130,8 @@ async fn all_members_get_new_addresses_while_they_are_down() {
 
 #[tokio::test]
 async fn a_member_moves_to_another_url_and_all_layers_have_metrics() {
-    let (root, members) = (tempfile::tempdir().unwrap(), urls("http", 3));
+    let root = tempfile::tempdir().unwrap();
+    let members = urls("http", 3);
     let member = |id| builder(id, root.path());
     let one = member(1)
         .bootstrap(members[..1].to_vec())
@@ -160,11 +168,17 @@ async fn a_member_moves_to_another_url_and_all_layers_have_metrics() {
         assert!(text.contains(series), "{series}\n{text}");
     }
     // The three commands were proposed through member 2.
-    for series in ["replica_apply_duration_seconds_count 3", "replica_proposal_duration_seconds_count 0"] {
+    for series in [
+        "replica_apply_duration_seconds_count 3",
+        "replica_proposal_duration_seconds_count 0",
+    ] {
         assert!(text.lines().any(|line| line == series), "{series}\n{text}");
     }
     fill(&one, 3..4).await;
-    assert!(one.metrics().contains("\nreplica_proposal_duration_seconds_count 1\n"));
+    assert!(
+        one.metrics()
+            .contains("\nreplica_proposal_duration_seconds_count 1\n")
+    );
     let declared = declared_metrics();
     for line in text.lines().filter_map(|line| line.strip_prefix("# TYPE ")) {
         let (name, kind) = line.split_once(' ').unwrap();
@@ -180,8 +194,10 @@ async fn a_restart_at_another_url_warns_with_both() {
     let all = Warnings::of("raft_node_replica");
     tracing::subscriber::set_global_default(all.clone()).unwrap();
     tracing::callsite::rebuild_interest_cache();
-    let (root, members) = (tempfile::tempdir().unwrap(), urls("http", 2));
-    let (old, new) = (&members[0].1, &members[1].1);
+    let root = tempfile::tempdir().unwrap();
+    let members = urls("http", 2);
+    let old = &members[0].1;
+    let new = &members[1].1;
     for (url, count) in [(old, 0), (old, 0), (new, 1)] {
         let member = builder(1, root.path()).bootstrap([(1, old)]).listen(url);
         member

@@ -15,7 +15,8 @@ async fn the_watches_of_a_leader_get_a_last_value_however_it_ends() {
     for way in ["fails", "stops", "is dropped"] {
         let cluster = cluster(1).await;
         let leader = cluster.leader().await;
-        let (mut leadership, mut health) = (leader.leadership(), leader.health());
+        let mut leadership = leader.leadership();
+        let mut health = leader.health();
         awaited(leadership.wait_for(|now| now.is_self))
             .await
             .unwrap();
@@ -68,7 +69,8 @@ impl<C: Codec> Replicated for Count<C> {
 
 #[tokio::test]
 async fn an_old_member_ends_at_a_field_that_it_does_not_know() {
-    let (root, members) = (tempfile::tempdir().unwrap(), urls("http", 2));
+    let root = tempfile::tempdir().unwrap();
+    let members = urls("http", 2);
     let new = builder(1, root.path()).bootstrap(members[..1].to_vec());
     let new = new.start(count::<New>(0)).await.unwrap();
     surely(async || new.add_learner(2, &members[1].1).await).await;
@@ -109,7 +111,8 @@ async fn errors_have_decimal_ids_and_print_their_way_out_with_debug() {
     let cluster = cluster(1).await;
     let error = cluster.leader().await.promote(16).await.unwrap_err();
     assert_eq!(format!("{error:?}"), "the cluster has no member 16");
-    let (root, url) = (tempfile::tempdir().unwrap(), urls("http", 1).remove(0).1);
+    let root = tempfile::tempdir().unwrap();
+    let url = urls("http", 1).remove(0).1;
     let first = builder(16, root.path()).bootstrap([(16, &url)]);
     first
         .start(List::default())
@@ -125,7 +128,8 @@ async fn errors_have_decimal_ids_and_print_their_way_out_with_debug() {
 
 #[tokio::test]
 async fn a_restart_needs_only_the_log_if_another_cluster_has_the_address_to_join() {
-    let (root, members) = (tempfile::tempdir().unwrap(), urls("http", 2));
+    let root = tempfile::tempdir().unwrap();
+    let members = urls("http", 2);
     let first = |name| {
         builder(1, &root.path().join(name))
             .cluster_name(name)

@@ -65,7 +65,8 @@ impl Replicated for Counter {
     }
 
     fn snapshot_view(&self) -> Option<View> {
-        let (sum, scene) = (self.sum, self.own.clone().filter(|own| own.1.has_views)?.1);
+        let sum = self.sum;
+        let scene = self.own.clone().filter(|own| own.1.has_views)?.1;
         Some(Box::new(move |to| {
             scene.writers.fetch_add(1, SeqCst);
             while scene.is_held.load(SeqCst) {
@@ -103,7 +104,8 @@ async fn add(replica: &Replica<Counter>, commands: u64) {
 #[tokio::test]
 async fn commands_go_on_while_a_view_is_written_for_a_start_a_backup_and_a_new_member() {
     let (mut cluster, scene) = cluster(1, true).await;
-    let (one, root) = (cluster.replica(1), tempfile::tempdir().unwrap());
+    let one = cluster.replica(1);
+    let root = tempfile::tempdir().unwrap();
     scene.is_held.store(true, SeqCst);
     add(&one, 25).await;
     until(|| scene.writers.load(SeqCst) == 1).await;

@@ -79,7 +79,8 @@ impl Leader {
         for id in 0..ticks {
             harness.propose(id);
             let status = harness.driver.status();
-            let (term, commit) = (status.term, status.last_index);
+            let term = status.term;
+            let commit = status.last_index;
             let entries: Vec<_> = harness
                 .jobs
                 .iter()
@@ -113,7 +114,8 @@ impl Leader {
     /// Lets member 2 reject an append, with the index and term at which its log ends.
     fn reject(&mut self, reject_hint: u64, log_term: u64) -> &mut Self {
         let raft = &self.harness.driver.cx.raw.raft;
-        let (term, index) = (raft.term, raft.prs().get(2).unwrap().next_idx - 1);
+        let term = raft.term;
+        let index = raft.prs().get(2).unwrap().next_idx - 1;
         self.harness.receive(Message {
             reject: true,
             index,
@@ -247,7 +249,8 @@ fn a_returning_follower_gets_entries_or_a_snapshot() {
 fn each_entry_is_sent_once_and_within_the_window() {
     let mut leader = Leader::new(None, 0);
     leader.write(300);
-    let (mut last, mut round_trips) = (5, 0);
+    let mut last = 5;
+    let mut round_trips = 0;
     leader.reject(last, 2);
     while last < 332 {
         for append in leader.appends() {

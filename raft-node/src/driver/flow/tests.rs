@@ -14,7 +14,8 @@ const WINDOW: usize = 10 * ENTRY;
 
 fn leader() -> Harness {
     let small = |config: &mut NodeConfig| {
-        (config.append_bytes_max, config.inbox_bytes_max) = (2 * ENTRY as u64, 2 * WINDOW);
+        config.append_bytes_max = 2 * ENTRY as u64;
+        config.inbox_bytes_max = 2 * WINDOW;
     };
     Harness::with(3, small).lead()
 }
@@ -110,7 +111,8 @@ fn what_a_follower_has_is_not_sent_again_if_only_its_answers_were_lost() {
         harness.acknowledge(2, last.unwrap().index);
     }
     let sent = appends(&mut harness);
-    let (has, rejected) = (sent[1].index, sent[2].index);
+    let has = sent[1].index;
+    let rejected = sent[2].index;
     harness.receive(Message {
         reject: true,
         index: rejected,
@@ -124,11 +126,13 @@ fn what_a_follower_has_is_not_sent_again_if_only_its_answers_were_lost() {
 #[test]
 fn the_invariants_hold_on_a_slow_link_that_loses_messages() {
     for seed in 0..300 {
-        let (mut random, loses) = (SmallRng::seed_from_u64(seed), seed % 2 == 1);
+        let mut random = SmallRng::seed_from_u64(seed);
+        let loses = seed % 2 == 1;
         let mut harness = leader();
         let term = harness.driver.status().term;
         let mut has = harness.driver.status().last_index;
-        let (mut there, mut back) = (VecDeque::<Message>::new(), VecDeque::new());
+        let mut there = VecDeque::<Message>::new();
+        let mut back = VecDeque::new();
         let mut highest = has;
         for step in 0..1500 {
             let is_busy = step < 400;
@@ -144,7 +148,8 @@ fn the_invariants_hold_on_a_slow_link_that_loses_messages() {
                 }
                 3 | 4 => {
                     if let Some(append) = there.pop_front().filter(|_| !is_lost) {
-                        let (reject, end) = (append.index > has, append.entries.len() as u64);
+                        let reject = append.index > has;
+                        let end = append.entries.len() as u64;
                         let index = append.index + if reject { 0 } else { end };
                         has = if reject { has } else { has.max(index) };
                         back.push_back(Message {

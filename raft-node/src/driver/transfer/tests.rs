@@ -137,8 +137,10 @@ fn held_proposals_are_bounded_in_size_and_age() {
 #[test]
 fn every_proposal_leaves_at_most_once_in_order_and_in_time() {
     for seed in 0..300 {
-        let (mut harness, mut random) = (leader(seed % 2 == 0), SmallRng::seed_from_u64(seed));
-        let (mut arrivals, mut last) = (Vec::new(), None);
+        let mut harness = leader(seed % 2 == 0);
+        let mut random = SmallRng::seed_from_u64(seed);
+        let mut arrivals = Vec::new();
+        let mut last = None;
         for _ in 0..100 {
             match random.random_range(0..40) {
                 0 => vote_for_successor(&mut harness),
@@ -207,9 +209,11 @@ fn campaigns_after(
     (kind, member): (ConfChangeType, u64),
     meanwhile: fn(&mut Harness),
 ) -> bool {
-    let (change, mut message) = (change(kind as i32, member), append(TERM, 1, 1, 1));
+    let change = change(kind as i32, member);
+    let mut message = append(TERM, 1, 1, 1);
     message.entries[0].entry_type = EntryType::ConfChange as i32;
-    (message.entries[0].data, message.commit) = (change.encode_gogo(), 2);
+    message.entries[0].data = change.encode_gogo();
+    message.commit = 2;
     harness.receive(message);
     harness.persist();
     harness.receive(from(2, T::TimeoutNow, TERM));

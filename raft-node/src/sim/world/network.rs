@@ -29,7 +29,8 @@ impl World {
         let due: Vec<Delivery> = due;
         for delivery in due {
             let Delivery { message, body, .. } = delivery;
-            let (from, to) = (message.from, message.to);
+            let from = message.from;
+            let to = message.to;
             let cut = self.cuts.contains(&(from.min(to), from.max(to)));
             let target = self.members.get(&to).filter(|_| !cut);
             let node = target.and_then(|m| Some((m, m.process.as_ref()?.node.clone())));

@@ -52,7 +52,9 @@ impl Index {
 
     /// Adds an entry, which replaces all entries from its index on.
     pub(super) fn append(&mut self, entry: &Entry, at: Location) {
-        let (index, term, last) = (entry.index, entry.term, self.last());
+        let index = entry.index;
+        let term = entry.term;
+        let last = self.last();
         if index <= self.base.0 || index - 1 > last {
             return self.restart(index, term);
         }

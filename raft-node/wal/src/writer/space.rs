@@ -174,7 +174,8 @@ impl Wal {
             seq: full.name.seq + 1,
             index: self.last_index + 1,
         };
-        let (full_path, full_file) = (full.path.clone(), full.file.clone());
+        let full_path = full.path.clone();
+        let full_file = full.file.clone();
         let path = self.dir.join(name.to_string());
         let mut size = self.options.segment_bytes;
         if self.is_short() {
@@ -184,14 +185,16 @@ impl Wal {
             Err(error) if is_full(&error.source) => return Ok(false),
             taken => taken?,
         };
-        let (temporary, file) = (spare.path, spare.file);
+        let temporary = spare.path;
+        let file = spare.file;
         let mut next = Segment {
             name,
             path: temporary.clone(),
             file: file.clone(),
         };
         next.lock()?;
-        let (mut head, marks) = (Vec::new(), Marks::random());
+        let mut head = Vec::new();
+        let marks = Marks::random();
         let mut crc = self.put_head(&mut head, marks);
         encode(&mut head, &mut crc);
         file.write_at(&head, 0).during("write", &temporary)?;
@@ -209,9 +212,12 @@ impl Wal {
         tracing::info!(path = %path.display(), "created a new WAL segment");
         next.path = path;
         self.segments.push_back(next);
-        (self.capacity, self.filled) = (spare.size, spare.filled);
-        (self.offset, self.late_bytes) = (head.len() as u64, 0);
-        (self.crc, self.marks) = (crc, marks);
+        self.capacity = spare.size;
+        self.filled = spare.filled;
+        self.offset = head.len() as u64;
+        self.late_bytes = 0;
+        self.crc = crc;
+        self.marks = marks;
         self.is_cut_due = false;
         if spare.size < size {
             self.begin_shortage();

@@ -358,7 +358,8 @@ fn a_log_is_not_created_over_other_files() {
 fn a_log_is_created_inside_a_mount_point_or_a_linked_directory() {
     use std::os::unix::fs::{MetadataExt, symlink};
     let home = tempfile::tempdir().expect("tempdir");
-    let (volume, link) = (home.path().join("volume"), home.path().join("link"));
+    let volume = home.path().join("volume");
+    let link = home.path().join("link");
     fs::create_dir_all(volume.join("lost+found")).expect("create");
     symlink(&volume, &link).expect("link");
     let inode = || fs::metadata(&volume).expect("metadata").ino();

@@ -300,7 +300,8 @@ impl Run {
         received: &WalSnapshot,
         seen: &mut Coverage,
     ) -> Result<(), WalError> {
-        let (term, index) = (received.term, received.index);
+        let term = received.term;
+        let index = received.index;
         let following = [entry(term, index + 1, self.payload())];
         let full = state(term, 0, index + 1);
         self.model.save_snapshot(received, Origin::Received);

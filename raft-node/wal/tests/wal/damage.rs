@@ -142,7 +142,8 @@ fn with_hole(synced: u64, at_frame: bool) -> (FaultDisk, PathBuf) {
 fn a_hole_in_synced_records_is_refused_and_nothing_is_erased() {
     for at_frame in [false, true] {
         let (disk, path) = with_hole(20, at_frame);
-        let (shared, before): (Arc<dyn Disk>, _) = (Arc::new(disk.clone()), disk.operations());
+        let shared: Arc<dyn Disk> = Arc::new(disk.clone());
+        let before = disk.operations();
         let refused = Wal::open(shared, dir(), None, options(32 << 10)).expect_err("a hole");
         assert!(matches!(&refused, WalError::Corrupt { file, .. } if *file == path));
         let text = refused.to_string();

@@ -117,15 +117,14 @@ struct Record {
 /// The records as a reader sees them that knows no tags; with `has_marks` as an earlier release has written them, and
 /// otherwise as Go etcd. Also returns the offset of the last one.
 fn without_tags(mut content: &[u8], has_marks: bool) -> (Vec<u8>, usize) {
-    let (mut out, mut last) = (Vec::new(), 0);
+    let mut out = Vec::new();
+    let mut last = 0;
     while let len @ 1.. = u32::from_le_bytes(*content.first_chunk().expect("a length")) as usize {
         let record = Record::decode(&content[8..8 + len]).expect("a record");
         content = &content[8 + len.next_multiple_of(8)..];
         if record.kind != 4 || has_marks || out.is_empty() {
-            let (body, padding) = (
-                record.encode_to_vec(),
-                record.encoded_len().wrapping_neg() % 8,
-            );
+            let body = record.encode_to_vec();
+            let padding = record.encoded_len().wrapping_neg() % 8;
             let top = if padding > 0 { 0x80 | padding } else { 0 };
             last = out.len();
             out.extend((body.len() as u64 | (top as u64) << 56).to_le_bytes());

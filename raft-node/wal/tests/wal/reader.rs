@@ -98,7 +98,8 @@ impl Member {
     /// The snapshot may end before, at or after the end of the log that it replaces.
     fn receive_snapshot(&mut self, replaced: u64, count: u64) {
         self.extend(replaced, count, 1);
-        (self.commit, self.received) = (self.last(), self.last());
+        self.commit = self.last();
+        self.received = self.last();
         self.take_snapshot();
     }
 
@@ -117,7 +118,8 @@ impl Member {
     }
 
     fn step(&mut self, rng: &mut SmallRng, reader: &mut Reader) {
-        let (replaced, count) = (rng.random_range(0..12), rng.random_range(1..6));
+        let replaced = rng.random_range(0..12);
+        let count = rng.random_range(1..6);
         match rng.random_range(0..30) {
             0 => self.receive_snapshot(replaced, count),
             1..3 => {
@@ -352,7 +354,8 @@ fn no_flipped_bit_changes_the_entries() {
 fn a_large_segment_is_scanned_in_steps() {
     let mut member = Member::new(0, 0, false);
     member.append(0, 20, 1 << 20, 0);
-    let (mut reader, mut query) = (Reader::new(CHUNK_BYTES), member.query(Start::after(1)));
+    let mut reader = Reader::new(CHUNK_BYTES);
+    let mut query = member.query(Start::after(1));
     assert!(reader.read(&member.disk, dir(), &query).unwrap().is_none());
     assert_eq!(member.read(&mut reader, &query).unwrap(), 2);
     query.total_bytes_max = 18 << 20;

@@ -126,7 +126,8 @@ fn broken_files_are_renamed_and_an_older_one_is_used() {
 #[test]
 fn a_snapshot_file_is_saved_atomically() {
     let records = [recorded(5, 1), recorded(9, 2)];
-    let (old, new) = (snapshot(5, 1, "old"), snapshot(9, 2, &"new".repeat(700)));
+    let old = snapshot(5, 1, "old");
+    let new = snapshot(9, 2, &"new".repeat(700));
     let mut found_new = 0;
     for seed in 0..600 {
         let disk = FaultDisk::new(seed);

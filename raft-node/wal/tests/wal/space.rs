@@ -115,10 +115,8 @@ fn written() -> u64 {
 #[test]
 fn a_start_writes_little_and_zeros_follow_the_use() {
     let home = tempfile::tempdir().expect("tempdir");
-    let (disk, dir) = (
-        std::sync::Arc::new(raft_node_wal::disk::RealDisk),
-        home.path(),
-    );
+    let disk = std::sync::Arc::new(raft_node_wal::disk::RealDisk);
+    let dir = home.path();
     let before = written();
     let mut wal = Wal::create(disk.clone(), dir, METADATA, WalOptions::default()).expect("create");
     assert!(written() - before < 100_000);

@@ -88,7 +88,8 @@ fn both_ends_count_the_same_bytes() {
             .collect(),
         ..Message::default()
     };
-    let (mut encoder, mut decoder) = (MsgAppEncoder::new(), decoder());
+    let mut encoder = MsgAppEncoder::new();
+    let mut decoder = decoder();
     // Full, compact, compact and empty, and the heartbeat.
     let sent = [
         append(9, 1),

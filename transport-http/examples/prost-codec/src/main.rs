@@ -35,7 +35,8 @@ fn step(node: &mut RawNode<MemStorage>, event: RaftEvent) -> Outcome {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Outcome {
-    let (mut members, mut urls) = (Vec::new(), Vec::new());
+    let mut members = Vec::new();
+    let mut urls = Vec::new();
     for id in 1..=3 {
         let mut config = TransportConfig::new(MemberId(id), ClusterId(1));
         config.events_take_wrapped = true;

@@ -133,7 +133,8 @@ fn number(text: &str) -> usize {
 
 /// The system's settings for the `domain` crate's resolver, which earlier releases exposed. Blocks.
 pub fn system_settings() -> ResolvConf {
-    let (settings, mut converted) = (Settings::system(), ResolvConf::new());
+    let settings = Settings::system();
+    let mut converted = ResolvConf::new();
     let server = |address| ServerConf::new(address, Transport::UdpTcp);
     converted.servers = settings.servers.into_iter().map(server).collect();
     let options = &mut converted.options;

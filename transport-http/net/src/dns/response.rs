@@ -21,7 +21,8 @@ impl Answer {
         response: Message<Vec<u8>>,
         kind: Rtype,
     ) -> io::Result<Option<Answer>> {
-        let (header, counts) = (response.header(), response.header_counts());
+        let header = response.header();
+        let counts = response.header_counts();
         let is_empty = counts.ancount() == 0 && counts.arcount() == 0;
         match response.opt_rcode() {
             OptRcode::NXDOMAIN => Ok(None),

@@ -18,7 +18,8 @@ enum Server {
 
 /// Starts servers on loopback, and returns a client for them with these further lines of `resolv.conf`.
 async fn network(servers: &[Server], lines: &str) -> (Dns, JoinSet<()>) {
-    let (mut settings, mut tasks) = (Settings::parse(lines, ""), JoinSet::new());
+    let mut settings = Settings::parse(lines, "");
+    let mut tasks = JoinSet::new();
     settings.servers.clear();
     for server in servers {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
@@ -148,7 +149,8 @@ fn a_corrupted_response_never_panics_or_yields_an_invalid_host() {
     response
         .push((&name, 60, Srv::new(0, 0, 1, &name)))
         .unwrap();
-    let (intact, mut accepted) = (response.finish(), 0);
+    let intact = response.finish();
+    let mut accepted = 0;
     for (at, byte) in (0..intact.len()).flat_map(|at| (0..=255).map(move |byte| (at, byte))) {
         let mut bytes = intact.clone();
         bytes[at] = byte;

@@ -39,7 +39,8 @@ struct Preference {
 
 impl Preference {
     fn new(source: IpAddr, destination: IpAddr) -> Preference {
-        let ((precedence, label), (_, source_label)) = (policy(destination), policy(source));
+        let (precedence, label) = policy(destination);
+        let (_, source_label) = policy(source);
         Preference {
             scope_matches: scope(source) == scope(destination),
             label_matches: label == source_label,
@@ -99,7 +100,8 @@ mod tests {
     fn each_rule_decides_when_the_earlier_ones_tie() {
         let preference =
             |(from, to): (&str, &str)| Preference::new(from.parse().unwrap(), to.parse().unwrap());
-        let (v4, v6) = (("10.0.0.1", "10.0.0.2"), ("2001:db8::1", "2001:db8::2"));
+        let v4 = ("10.0.0.1", "10.0.0.2");
+        let v6 = ("2001:db8::1", "2001:db8::2");
         for (better, worse) in [
             (v4, ("fe80::1", "2001:db8::2")),
             (v4, ("fd00::1", "2001:db8::2")),

@@ -72,7 +72,8 @@ impl Member {
         let listener = TcpListener::from_std(self.listener.try_clone().unwrap()).unwrap();
         let closing = CancellationToken::new();
         let other = |_| async { Response::new(PeerBody::empty()) };
-        let (transport, shutdown) = (self.transport.clone(), closing.clone());
+        let transport = self.transport.clone();
+        let shutdown = closing.clone();
         let serving = tokio::spawn(serve_peers(listener, transport, other, shutdown));
         self.port = Some((closing, serving));
     }

@@ -125,7 +125,8 @@ impl SnapshotWriter for Receiving {
     }
 
     fn commit(self: Box<Self>) -> io::Result<u64> {
-        let (place, stamp) = (&self.place, &self.stamp);
+        let place = &self.place;
+        let stamp = &self.stamp;
         let mut ledger = place.ledger.lock();
         ledger.store(now(), place.id, stamp, &self.bytes);
         Ok(self.bytes.len() as u64)

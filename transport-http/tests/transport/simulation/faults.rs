@@ -205,7 +205,8 @@ impl Weather {
     /// Applies the state of the link to the simulated network.
     fn shape_link(&mut self, index: usize) {
         let Link { ends, state, .. } = self.links[index];
-        let (a, b) = (&host(ends.0)[..], &host(ends.1)[..]);
+        let a = &host(ends.0)[..];
+        let b = &host(ends.1)[..];
         self.sim.release(a, b);
         self.sim.set_link_max_message_latency(a, b, LATENCY);
         match state {
@@ -290,7 +291,8 @@ impl Weather {
 
     fn start(&mut self, index: usize) {
         let place = Arc::clone(&self.members[index].place);
-        let (id, state) = (place.id, self.members[index].state);
+        let id = place.id;
+        let state = self.members[index].state;
         if state == MemberState::Stopped && self.sim.is_host_running(host(id)) {
             let violation = format!("{:?}: {id} did not stop in time", self.sim.elapsed());
             self.ledger.lock().violations.push(violation);

@@ -77,7 +77,8 @@ fn member(net: &MemoryNetwork, id: u64, shelf: &Shelf, compresses: bool) -> Memb
 
 /// Member 1 sends to member 2, which has the shelf.
 fn pair(compresses: bool) -> (MemoryNetwork, Member, Member, Shelf) {
-    let (net, shelf) = (MemoryNetwork::default(), Shelf::default());
+    let net = MemoryNetwork::default();
+    let shelf = Shelf::default();
     let a = member(&net, 1, &Shelf::default(), true);
     let b = member(&net, 2, &shelf, compresses);
     a.add(&b);
@@ -93,7 +94,8 @@ fn noise(seed: u64, bytes: u64) -> Vec<u8> {
 
 /// Returns the outcome, and the number of bytes that were read.
 fn send(from: &Member, term: u64, content: &[u8]) -> (oneshot::Receiver<bool>, Arc<AtomicU64>) {
-    let ((done, outcome), read) = (oneshot::channel(), Arc::<AtomicU64>::default());
+    let (done, outcome) = oneshot::channel();
+    let read = Arc::<AtomicU64>::default();
     let message = snapshot(from.id.0, 2, 7);
     from.transport.send_snapshot(OutgoingSnapshot {
         message: Message { term, ..message },
@@ -234,7 +236,8 @@ async fn the_snapshot_of_the_later_term_wins() {
 async fn a_slow_link_carries_compressed_blocks_if_the_receiver_takes_them() {
     for (compresses, seconds) in [(true, 0..1), (false, 7..9)] {
         let (_net, a, _b, shelf) = pair(compresses);
-        let (content, begun) = (Database::content(8 * RATE), Instant::now());
+        let content = Database::content(8 * RATE);
+        let begun = Instant::now();
         assert!(send(&a, 1, &content).0.await.unwrap());
         assert!(
             seconds.contains(&begun.elapsed().as_secs()),
@@ -249,9 +252,11 @@ async fn a_slow_link_carries_compressed_blocks_if_the_receiver_takes_them() {
 async fn a_snapshot_pauses_without_a_leader_and_goes_on_in_each_new_term_of_its_sender() {
     for seed in 0..12 {
         let (_net, a, mut b, shelf) = pair(true);
-        let (mut random, content) = (SmallRng::seed_from_u64(seed), noise(seed, 6 * RATE));
+        let mut random = SmallRng::seed_from_u64(seed);
+        let content = noise(seed, 6 * RATE);
         let set_leader = |term, id| [&a, &b].map(|end| end.transport.set_leader(term, id));
-        let ((mut outcome, read), mut term) = (send(&a, 1, &content), 1);
+        let (mut outcome, read) = send(&a, 1, &content);
+        let mut term = 1;
         let is_accepted = loop {
             tokio::select! {
                 is_accepted = &mut outcome => break is_accepted.unwrap(),

@@ -89,7 +89,8 @@ async fn a_common_name_is_decoded_by_its_tag() {
     let files = Files::new(&Authority::new("usual"), LEAF);
     // In UCS-2, the bytes of the second name are those of "root" in ASCII.
     for (name, is_root) in [("root", true), ("\u{726f}\u{6f74}", false)] {
-        let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+        let mut params = CertificateParams::default();
+        let key = KeyPair::generate().unwrap();
         let value = DnValue::BmpString(name.try_into().unwrap());
         params.distinguished_name.push(DnType::CommonName, value);
         let certificate = files.write("form.pem", params.self_signed(&key).unwrap().pem());

@@ -19,11 +19,14 @@ use super::{
 
 #[tokio::test]
 async fn changed_files_count_from_the_next_handshake_on_and_broken_ones_never() {
-    let (before, after) = (Authority::new("before"), Authority::new("after"));
+    let before = Authority::new("before");
+    let after = Authority::new("after");
     let files = Files::new(&before, LEAF);
     let member = secure(1, files.settings()).await;
-    let (old, new) = (Files::new(&before, LEAF), Files::new(&after, LEAF));
-    let (old, new) = (Asker::new(old.settings()), Asker::new(new.settings()));
+    let old = Files::new(&before, LEAF);
+    let new = Files::new(&after, LEAF);
+    let old = Asker::new(old.settings());
+    let new = Asker::new(new.settings());
     old.comes_in(&member).await;
 
     // With another key, half a file or no file, the old certificates stay in use.
@@ -44,7 +47,8 @@ async fn changed_files_count_from_the_next_handshake_on_and_broken_ones_never() 
 
 #[tokio::test]
 async fn a_half_written_ca_file_does_not_replace_the_last_good_one() {
-    let (authority, other) = (Authority::new("ca"), Authority::new("other"));
+    let authority = Authority::new("ca");
+    let other = Authority::new("other");
     let files = Files::new(&authority, LEAF);
     let member = secure(1, files.settings()).await;
     let client = Files::new(&authority, LEAF);
@@ -182,7 +186,8 @@ fn an_oversized_revocation_list_is_rejected() {
 
 #[tokio::test]
 async fn handshakes_do_not_look_at_the_files_each_time() {
-    let (before, after) = (Authority::new("before"), Authority::new("after"));
+    let before = Authority::new("before");
+    let after = Authority::new("after");
     let files = Files::new(&before, LEAF);
     let recorder = SharedRecorder::default();
     let hour = Some(Duration::from_secs(3600));

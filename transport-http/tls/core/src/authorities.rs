@@ -115,7 +115,8 @@ impl<'a> Search<'a> {
     ) -> Result<(), ChainError> {
         let below: Vec<_> = once(own).chain(intermediates.iter().copied()).collect();
         let last = intermediates.last().unwrap_or(&own);
-        let (name, key_id) = (last.issuer, last.issuer_key_id);
+        let name = last.issuer;
+        let key_id = last.issuer_key_id;
         let roots = self.authorities.0.iter();
         let roots = roots.filter(|root| root.subject == name);
         let roots = roots.map(|root| read(&root.certificate));
@@ -171,7 +172,8 @@ mod tests {
 
     #[test]
     fn an_authority_that_cannot_be_read_does_not_disturb_the_others() {
-        let (mut params, key) = (authority(), KeyPair::generate().unwrap());
+        let mut params = authority();
+        let key = KeyPair::generate().unwrap();
         let readable = params.self_signed(&key).unwrap().der().clone();
         // An extended key usage that is no list.
         let usage = CustomExtension::from_oid_content(&[2, 5, 29, 37], vec![5, 0]);
@@ -206,7 +208,8 @@ mod tests {
     /// `cargo xtask compare certificates` has found this chain. Go's search circles until it reaches its limit.
     #[test]
     fn twins_with_and_without_names_hide_the_way_to_the_root() {
-        let (key, root_key) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
+        let key = KeyPair::generate().unwrap();
+        let root_key = KeyPair::generate().unwrap();
         let mut root = authority();
         root.distinguished_name.push(DnType::CommonName, "root");
         let mut authorities = Authorities::default();

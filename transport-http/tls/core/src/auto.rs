@@ -90,7 +90,8 @@ fn make(dir: &Path, hosts: &[String], years: u32) -> Result<(), TlsError> {
     params
         .distinguished_name
         .push(DnType::OrganizationName, "etcd");
-    let ((year, month, day), (last_year, last_month, last_day)) = (ymd(today), ymd(last));
+    let (year, month, day) = ymd(today);
+    let (last_year, last_month, last_day) = ymd(last);
     params.not_before = date_time_ymd(year, month, day);
     params.not_after = date_time_ymd(last_year, last_month, last_day);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -103,7 +104,8 @@ fn make(dir: &Path, hosts: &[String], years: u32) -> Result<(), TlsError> {
     let key = KeyPair::generate()?;
     let certificate = params.self_signed(&key)?;
     // The key is written last. If it is missing after a crash, both files are generated again.
-    let (cert_path, key_path) = (dir.join("cert.pem"), dir.join("key.pem"));
+    let cert_path = dir.join("cert.pem");
+    let key_path = dir.join("key.pem");
     write(&cert_path, &certificate.pem(), 0o644)?;
     tracing::info!(path = %cert_path.display(), "created cert file");
     write(&key_path, &key.serialize_pem(), 0o600)?;
@@ -112,7 +114,8 @@ fn make(dir: &Path, hosts: &[String], years: u32) -> Result<(), TlsError> {
 }
 
 fn ymd(date: Date) -> (i32, u8, u8) {
-    let (month, day) = (date.month().unsigned_abs(), date.day().unsigned_abs());
+    let month = date.month().unsigned_abs();
+    let day = date.day().unsigned_abs();
     (date.year().into(), month, day)
 }
 

@@ -133,7 +133,8 @@ pub(super) fn check_issuer(
 }
 
 fn check_signature(signed: &Fields<'_>, issuer: &Fields<'_>) -> Result<(), ChainError> {
-    let (signature, key) = (&signed.signature, &issuer.key);
+    let signature = &signed.signature;
+    let key = &issuer.key;
     let id = signature_id::canonical(signature.algorithm).ok_or(ChainError::UnknownAlgorithm)?;
     if let Some(kind) = unsupported(key, Some(id)) {
         return Err(ChainError::Unsupported(kind));

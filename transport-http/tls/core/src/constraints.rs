@@ -239,7 +239,8 @@ fn is_in_network_of_go(ip: IpAddr, network: &[u8]) -> bool {
 }
 
 fn is_in_network(ip: IpAddr, network: &[u8]) -> bool {
-    let ((base, mask), octets) = (network.split_at(network.len() / 2), octets(ip));
+    let (base, mask) = network.split_at(network.len() / 2);
+    let octets = octets(ip);
     let mut bytes = octets.iter().zip(base).zip(mask);
     octets.len() == base.len() && bytes.all(|((a, b), mask)| (a ^ b) & mask == 0)
 }

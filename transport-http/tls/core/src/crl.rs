@@ -66,7 +66,8 @@ impl RevokedSerials {
         if may_contain_der(file) {
             return Err(ParseError::MixedCrls);
         }
-        let (mut revoked, mut found) = (RevokedSerials::default(), 0);
+        let mut revoked = RevokedSerials::default();
+        let mut found = 0;
         for list in CertificateRevocationListDer::pem_slice_iter(file) {
             let list = list.map_err(|_| ParseError::Pem)?;
             revoked.add_lists(&list).ok_or(ParseError::Invalid("CRL"))?;
@@ -94,9 +95,11 @@ impl RevokedSerials {
 
     fn add_list(&mut self, mut list: Elements<'_>) -> Option<()> {
         let mut fields = list.read(SEQUENCE)?;
-        let (_algorithm, _signature) = (list.read(SEQUENCE)?, list.read(BIT_STRING)?);
+        let _algorithm = list.read(SEQUENCE)?;
+        let _signature = list.read(BIT_STRING)?;
         let _version = fields.optional(INTEGER)?;
-        let (_algorithm, _issuer) = (fields.read(SEQUENCE)?, fields.read(SEQUENCE)?);
+        let _algorithm = fields.read(SEQUENCE)?;
+        let _issuer = fields.read(SEQUENCE)?;
         skip_time(&mut fields)?;
         // The time of the next update is optional.
         skip_time(&mut fields);
@@ -140,7 +143,8 @@ fn skip_time(fields: &mut Elements<'_>) -> Option<()> {
 
 /// Negates a big-endian number in two's complement.
 fn negated(number: &[u8]) -> Vec<u8> {
-    let (mut negated, mut carry) = (number.to_vec(), true);
+    let mut negated = number.to_vec();
+    let mut carry = true;
     for byte in negated.iter_mut().rev() {
         (*byte, carry) = (!*byte).overflowing_add(carry.into());
     }
@@ -177,7 +181,8 @@ mod tests {
 
     #[test]
     fn all_lists_in_a_file_apply() {
-        let (first, second) = (list(&[0x8001, 9, 3]), list(&[5]));
+        let first = list(&[0x8001, 9, 3]);
+        let second = list(&[5]);
         let der = [&first.der()[..], second.der(), list(&[]).der(), b"\n"].concat();
         let pem = first.pem().unwrap() + &second.pem().unwrap();
         let lines = [&first.der()[..], b"\r\n", second.der()].concat();
@@ -191,8 +196,10 @@ mod tests {
 
     #[test]
     fn a_file_that_mixes_der_and_pem_is_an_error() {
-        let (first, second) = (list(&[1]), list(&[2]).pem().unwrap());
-        let (der, pem) = (&first.der()[..], second.as_bytes());
+        let first = list(&[1]);
+        let second = list(&[2]).pem().unwrap();
+        let der = &first.der()[..];
+        let pem = second.as_bytes();
         for file in [[der, pem].concat(), [pem, der].concat()] {
             assert_eq!(RevokedSerials::parse(&file), Err(ParseError::MixedCrls));
         }

@@ -102,7 +102,8 @@ pub(super) struct AlgorithmBytes<'a> {
 
 impl<'a> AlgorithmBytes<'a> {
     pub(super) fn read(mut parts: Elements<'a>) -> Option<AlgorithmBytes<'a>> {
-        let (algorithm, bytes) = (parts.read(SEQUENCE)?.0, parts.bytes()?);
+        let algorithm = parts.read(SEQUENCE)?.0;
+        let bytes = parts.bytes()?;
         parts
             .is_empty()
             .then_some(AlgorithmBytes { algorithm, bytes })
@@ -146,8 +147,11 @@ impl<'a> Fields<'a> {
             return Err(ParseError::NegativeSerial);
         }
         let mut next = |part| signed.read(SEQUENCE).ok_or(Invalid(part));
-        let (algorithm, issuer, dates) = (next("algorithm")?, next("issuer")?, next("validity")?);
-        let (subject, key) = (next("subject")?, next("public key")?);
+        let algorithm = next("algorithm")?;
+        let issuer = next("issuer")?;
+        let dates = next("validity")?;
+        let subject = next("subject")?;
+        let key = next("public key")?;
         common_name(issuer).ok_or(Invalid("text in the name of the issuer"))?;
         let signature = AlgorithmBytes::read(parts).filter(|outer| outer.algorithm == algorithm.0);
         let mut fields = Fields {
@@ -317,7 +321,8 @@ fn common_name(name: Elements<'_>) -> Option<String> {
     name.each(|sets| {
         sets.read(SET)?.each(|attributes| {
             let mut attribute = attributes.read(SEQUENCE)?;
-            let (id, (tag, bytes)) = (attribute.identifier()?, attribute.any()?);
+            let id = attribute.identifier()?;
+            let (tag, bytes) = attribute.any()?;
             let text = syntax::text(tag, bytes)?;
             if id == COMMON_NAME {
                 found = text;

@@ -42,7 +42,8 @@ impl Lifetime {
         for next in others.iter().filter_map(|other| Fields::read(other).ok()) {
             if next.owner.subject == last.issuer && last.issuer != last.owner.subject {
                 if let Some(earlier) = Lifetime::of(&next).filter(|next| next.end < first.end) {
-                    (first.begin, first.end) = (earlier.begin, earlier.end);
+                    first.begin = earlier.begin;
+                    first.end = earlier.end;
                 }
                 last = next;
             }

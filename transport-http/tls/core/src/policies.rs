@@ -18,7 +18,8 @@ pub(super) fn are_valid(own: &Fields<'_>, intermediates: &[&Fields<'_>]) -> bool
     // The RFC's countdown variables: `explicit_policy`, `policy_mapping` and `inhibit_anyPolicy`.
     let mut left = [usize::MAX; 3];
     for authority in intermediates.iter().rev() {
-        let (policies, [_, mappings_left, any_left]) = (&authority.policies, left);
+        let policies = &authority.policies;
+        let [_, mappings_left, any_left] = left;
         let allows_any = any_left > 0 || authority.is_self_issued();
         valid = narrowed(valid, &policies.asserted, allows_any);
         all_assert &= !policies.asserted.is_empty();

@@ -58,7 +58,8 @@ impl<'a> PrivateKey<'a> {
             return sec1(der, None);
         }
         // PKCS #8. Attributes and a public key may follow these two fields.
-        let (algorithm, key) = (fields.read(SEQUENCE)?.0, fields.read(OCTET_STRING)?.0);
+        let algorithm = fields.read(SEQUENCE)?.0;
+        let key = fields.read(OCTET_STRING)?.0;
         let mut parameters = Elements(algorithm);
         let id = parameters.identifier();
         if id == identifier_of(&alg_id::RSA_ENCRYPTION) {

@@ -169,7 +169,8 @@ fn of_handshake(error: io::Error, hint: &str) -> HandshakeError {
 
 fn unverified(error: &CertificateError) -> String {
     let expired = |time: &UnixTime, relation, bound: &UnixTime| {
-        let (time, bound) = (at(time), at(bound));
+        let time = at(time);
+        let bound = at(bound);
         format!(
             "certificate has expired or is not yet valid: current time {time} is {relation} {bound}"
         )

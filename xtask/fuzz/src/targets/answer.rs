@@ -39,7 +39,9 @@ pub fn answer(data: &[u8]) {
 
 /// Reads an answer in pieces of `step` bytes. Returns its head, its body, and whether the body has ended.
 fn read(data: &[u8], step: usize) -> Answer {
-    let (mut buffer, mut head, mut data_read) = (BytesMut::new(), None, Vec::new());
+    let mut buffer = BytesMut::new();
+    let mut head = None;
+    let mut data_read = Vec::new();
     let mut reader = BodyReader::new(BodyLength::UntilClose);
     for piece in data.chunks(step.max(1)) {
         buffer.extend_from_slice(piece);

@@ -50,7 +50,8 @@ fn messages(pieces: &[Bytes], encoding: &str) -> (Vec<Bytes>, bool) {
     let (head, ()) = request.body(()).unwrap().into_parts();
     let frames = pieces.iter().cloned().map(Frame::data);
     let body = StreamBody::new(stream::iter(frames.map(Ok::<_, Infallible>)));
-    let (mut reader, mut found) = (FrameReader::of_request(&head, body, BYTES_MAX), Vec::new());
+    let mut reader = FrameReader::of_request(&head, body, BYTES_MAX);
+    let mut found = Vec::new();
     loop {
         match reader.next().now_or_never().expect("the body has arrived") {
             Ok(Some(message)) => {

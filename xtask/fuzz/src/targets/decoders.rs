@@ -109,7 +109,8 @@ pub fn msgappv2_stream(data: &[u8]) {
     };
     let whole = decode(data.len());
     assert_eq!(decode(step.into()), whole);
-    let (mut encoder, mut stream) = (MsgAppEncoder::new(), BytesMut::new());
+    let mut encoder = MsgAppEncoder::new();
+    let mut stream = BytesMut::new();
     // The decoder accepts complete messages of other kinds, which the encoder never sends. Of a link heartbeat
     // only the type is sent.
     let sent: Vec<&Message> = whole
@@ -196,7 +197,9 @@ pub fn snapshot_blocks(data: &[u8]) {
     let Some((&step, data)) = data.split_first() else {
         return;
     };
-    let (mut decoder, mut offset, mut again) = (BlockDecoder::new(0, END), 0, Vec::new());
+    let mut decoder = BlockDecoder::new(0, END);
+    let mut offset = 0;
+    let mut again = Vec::new();
     for piece in data.chunks(usize::from(step).max(1)) {
         let has_failed = decoder.next_block().is_err();
         decoder.feed(Bytes::copy_from_slice(piece));

@@ -60,7 +60,8 @@ pub fn jwt(data: &[u8]) {
     let claims = VERIFIERS[0].verify(format!("{signed}.{signature}").as_bytes(), now());
     if let (Some(claims), Ok(json)) = (claims, serde_json::from_slice::<Value>(data)) {
         assert_eq!(json["username"], claims.username);
-        let (begin, end) = (json["nbf"].as_f64(), json["exp"].as_f64());
+        let begin = json["nbf"].as_f64();
+        let end = json["exp"].as_f64();
         assert!(begin.is_none_or(|begin| begin <= NOW_SECONDS.into()));
         assert!(end.is_none_or(|end| end > NOW_SECONDS.into()));
     }

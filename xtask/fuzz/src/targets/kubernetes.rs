@@ -12,7 +12,8 @@ use self::object::{is_marked_for_deletion, lease_duration_s};
 
 /// An object in any encoding. Truncating a CBOR object may make it unreadable, but must not change the result otherwise.
 pub fn stored_object(data: &[u8]) {
-    let (is_marked, duration_s) = (is_marked_for_deletion(data), lease_duration_s(data));
+    let is_marked = is_marked_for_deletion(data);
+    let duration_s = lease_duration_s(data);
     if data.starts_with(b"\xd9\xd9\xf7") {
         let half = &data[..data.len() / 2];
         assert!([None, is_marked].contains(&is_marked_for_deletion(half)));

@@ -63,7 +63,8 @@ fn catch_up(data: &[u8]) -> Option<u64> {
 }
 
 fn segment(mut records: &[u8]) -> Vec<u8> {
-    let (mut segment, mut crc) = (Vec::new(), 0);
+    let mut segment = Vec::new();
+    let mut crc = 0;
     let mut append = |kind, data: &[u8]| {
         crc = crc32c::crc32c_append(crc, data);
         let data = data.to_vec();

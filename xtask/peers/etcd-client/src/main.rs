@@ -129,7 +129,8 @@ async fn maintenance(mut client: Client, members: usize) -> Result<(), Error> {
     assert!(alarms.alarms().is_empty());
     client.defragment().await?;
     client.hash_kv(0).await?;
-    let (mut snapshot, mut bytes) = (client.snapshot().await?, 0);
+    let mut snapshot = client.snapshot().await?;
+    let mut bytes = 0;
     while let Some(part) = snapshot.message().await? {
         bytes += part.blob().len();
     }

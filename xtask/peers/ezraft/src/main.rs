@@ -86,13 +86,17 @@ async fn bench() -> Outcome<()> {
     let [_library, dir, clients, length, state_bytes, ports @ ..] = &args[..] else {
         return Err("run this program with `cargo xtask bench replica`".into());
     };
-    let (clients, length) = (clients.parse()?, Duration::from_millis(length.parse()?));
+    let clients = clients.parse()?;
+    let length = Duration::from_millis(length.parse()?);
     let members = start(Path::new(dir), ports, state_bytes.parse()?).await?;
 
     let warm_up = load(&members, clients, WARM_UP).await?.len();
-    let (begun, cpu) = (Instant::now(), cpu_time()?);
+    let begun = Instant::now();
+    let cpu = cpu_time()?;
     let mut times = load(&members, clients, length).await?;
-    let (took, cpu, commands) = (begun.elapsed(), cpu_time()? - cpu, times.len());
+    let took = begun.elapsed();
+    let cpu = cpu_time()? - cpu;
+    let commands = times.len();
     let lagging = count_lagging(&members, warm_up + commands).await?;
     times.sort_unstable();
     let figures = json!({
@@ -113,7 +117,8 @@ async fn bench() -> Outcome<()> {
 async fn start(dir: &Path, ports: &[String], state_bytes: usize) -> Outcome<Vec<EzRaft<Sum>>> {
     let mut members: Vec<EzRaft<Sum>> = Vec::new();
     for port in ports {
-        let (address, store) = (format!("127.0.0.1:{port}"), Store::create(dir.join(port))?);
+        let address = format!("127.0.0.1:{port}");
+        let store = Store::create(dir.join(port))?;
         let state = Sum {
             bytes: 0,
             ballast: "x".repeat(state_bytes),
@@ -149,13 +154,15 @@ async fn start(dir: &Path, ports: &[String], state_bytes: usize) -> Outcome<Vec<
 
 /// Runs closed-loop clients that propose commands on the leader. Returns the latency of each command.
 async fn load(members: &[EzRaft<Sum>], clients: usize, length: Duration) -> Outcome<Vec<Duration>> {
-    let (end, mut tasks) = (Instant::now() + length, JoinSet::new());
+    let end = Instant::now() + length;
+    let mut tasks = JoinSet::new();
     for _ in 0..clients {
         let members = members.to_vec();
         tasks.spawn(async move {
             let find_leader = || members.iter().find(|member| member.is_leader());
             let mut leader = find_leader().unwrap_or(&members[0]);
-            let (mut times, mut begun) = (Vec::new(), Instant::now());
+            let mut times = Vec::new();
+            let mut begun = Instant::now();
             while begun < end {
                 // A large snapshot can cause an election, which fails the outstanding commands.
                 while leader.write("x".repeat(COMMAND_BYTES)).await.is_err() {
@@ -187,7 +194,8 @@ async fn load(members: &[EzRaft<Sum>], clients: usize, length: Duration) -> Outc
 /// more than 2 MiB.
 async fn count_lagging(members: &[EzRaft<Sum>], acknowledged: usize) -> Outcome<usize> {
     const CATCH_UP: Duration = Duration::from_secs(10);
-    let (end, mut lagging) = (Instant::now() + CATCH_UP, 0);
+    let end = Instant::now() + CATCH_UP;
+    let mut lagging = 0;
     for member in members {
         let applied = loop {
             let applied = member.read(|sum| sum.bytes).await? as usize / COMMAND_BYTES;

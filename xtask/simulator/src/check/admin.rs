@@ -71,7 +71,8 @@ pub fn backups(history: &History, model: &Model) -> Checked {
         let revision = response.header.unwrap_or_default().revision;
         let keys = model.keys.range(b"a", b"z", revision);
         if !(*known..=model.keys.revision).contains(&revision) || response.kvs != keys {
-            let (restored, keys) = (brief(response), brief(&keys));
+            let restored = brief(response);
+            let keys = brief(&keys);
             let evidence =
                 format!("{saved}\nthe restored member has {restored}\nthe log has {keys}");
             return broken("backup: it is old or wrong", *at, evidence);

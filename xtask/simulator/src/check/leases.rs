@@ -111,7 +111,8 @@ pub fn holders(history: &History, model: &Model) -> Checked {
     for [first, second] in holds.array_windows() {
         if first.name == second.name && held(first).contains(&second.time.start) {
             let line = |hold: &Hold| {
-                let (Hold { name, lease, .. }, time) = (hold, held(hold));
+                let Hold { name, lease, .. } = hold;
+                let time = held(hold);
                 format!(
                     "{}  lease {lease} holds {name:?} until {}\n",
                     Time(time.start),

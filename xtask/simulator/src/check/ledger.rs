@@ -24,7 +24,8 @@ pub fn linearizable(calls: &[LedgerCall]) -> Checked {
             String::new(),
         );
     };
-    let (mut hashes, mut places) = (vec![0], BTreeMap::new());
+    let mut hashes = vec![0];
+    let mut places = BTreeMap::new();
     for (place, number) in numbers.iter().enumerate() {
         hashes.push(chain(hashes[place], *number));
         if let Some(first) = places.insert(*number, place) {

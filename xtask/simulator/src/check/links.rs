@@ -110,7 +110,8 @@ pub fn catching_up(history: &History) -> Checked {
 pub fn blocked_leaders(history: &History) -> Checked {
     let ready = history.probes.iter().filter(|it| it.is_ready == Some(true));
     for probe in ready {
-        let (member, at) = (probe.member, probe.time.start);
+        let member = probe.member;
+        let at = probe.time.start;
         let leader = history.leaders.iter().rfind(|it| it.at <= at);
         let Some(leader) = leader.filter(|leader| leader.member == member) else {
             continue;

@@ -33,12 +33,10 @@ pub fn raft(history: &History) -> Checked {
 pub fn agreement(history: &History) -> Checked<Vec<&Applied>> {
     terms(history)?;
     let line = |applied: &Applied| {
-        let (at, member, index, entry) = (
-            Time(applied.at),
-            applied.member,
-            applied.index,
-            &applied.entry,
-        );
+        let at = Time(applied.at);
+        let member = applied.member;
+        let index = applied.index;
+        let entry = &applied.entry;
         let request = request_of(entry).map_or("no request".into(), |(request, _)| brief(&request));
         format!(
             "{at}  n{member} applies entry {index} of term {}: {request}\n",
@@ -129,7 +127,8 @@ pub fn memory(history: &History, model: &Model) -> Checked {
     {
         None => Ok(()),
         Some(survivor) => {
-            let (member, used) = (survivor.member, survivor.memory_bytes);
+            let member = survivor.member;
+            let used = survivor.memory_bytes;
             let evidence = format!(
                 "n{member} uses {used} bytes\nits data has {data} bytes, which explain {most}"
             );

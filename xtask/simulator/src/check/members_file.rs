@@ -126,9 +126,11 @@ pub fn changes(history: &History) -> Checked {
         .iter()
         .filter(|it| it.applied.entry.term > 1)
     {
-        let (at, term) = (change.applied.at, change.applied.entry.term);
+        let at = change.applied.at;
+        let term = change.applied.entry.term;
         let fails = |rule| {
-            let (before, after) = (&change.before, &change.after);
+            let before = &change.before;
+            let after = &change.after;
             broken(
                 rule,
                 at,
@@ -174,7 +176,9 @@ fn justify(
     set: u8,
     followed: usize,
 ) -> Result<usize, &'static str> {
-    let (history, before, after) = (window.history, &change.before, &change.after);
+    let history = window.history;
+    let before = &change.before;
+    let after = &change.after;
     let require = |holds: bool, rule| holds.then_some(()).ok_or(rule);
     let is_listed = |member: &LoggedMember| set >> member.machine & 1 == 1;
     let holds = |member: &LoggedMember| window.holds(member.machine, set);

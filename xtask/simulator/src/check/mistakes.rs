@@ -53,7 +53,8 @@ pub fn intact_machines(history: &History) -> Vec<usize> {
 
 fn replay(history: &History) -> Checked<Vec<usize>> {
     let mut machines: BTreeMap<usize, Machine> = BTreeMap::new();
-    let (mut strangers, mut with_old_files) = (BTreeSet::new(), BTreeSet::<usize>::new());
+    let mut strangers = BTreeSet::new();
+    let mut with_old_files = BTreeSet::<usize>::new();
     // From here on, raft and the rules cannot exclude the loss of a write.
     let mut is_excused = false;
     // Whether the founders have founded a second cluster, which has the ids of the first.
@@ -61,10 +62,8 @@ fn replay(history: &History) -> Checked<Vec<usize>> {
     for (at, number, sign) in &history.signs {
         let founders = 0..history.settings.members;
         let is_emptied = |number| machines.get(&number).is_some_and(|it| it.is_emptied);
-        let (is_founder, all_are_empty) = (
-            founders.contains(number),
-            founders.into_iter().all(is_emptied),
-        );
+        let is_founder = founders.contains(number);
+        let all_are_empty = founders.into_iter().all(is_emptied);
         let machine = machines.entry(*number).or_default();
         let fails = |rule| broken(rule, *at, format!("{}  n{number} {sign:?}", Time(*at)));
         match sign {
@@ -73,7 +72,8 @@ fn replay(history: &History) -> Checked<Vec<usize>> {
                 are_old,
                 by_rollout,
             } => {
-                (machine.is_emptied, machine.is_rolled) = (true, *by_rollout);
+                machine.is_emptied = true;
+                machine.is_rolled = *by_rollout;
                 std::mem::swap(&mut machine.is_joining, &mut machine.was_joining);
                 is_excused |= are_old;
                 with_old_files.extend(are_old.then_some(*number));
@@ -92,7 +92,8 @@ fn replay(history: &History) -> Checked<Vec<usize>> {
                 machine.is_joining = true;
             }
             Sign::Serves if !machine.is_stranger => {
-                (machine.is_emptied, machine.has_served) = (false, true);
+                machine.is_emptied = false;
+                machine.has_served = true;
                 machine.is_joining = false;
             }
             Sign::PutsAside { is_damaged: false } if !machine.is_joining => {
@@ -150,10 +151,8 @@ mod tests {
                 },
             )
         };
-        let (founds, lacks) = (
-            (0, Sign::Founds("1".into())),
-            (0, Sign::Lacks("key".into())),
-        );
+        let founds = (0, Sign::Founds("1".into()));
+        let lacks = (0, Sign::Lacks("key".into()));
         assert!(rule(&[emptied(0), founds.clone(), lacks.clone()]).contains("lacks"));
         let ends = (1, Sign::EndsAsRemoved);
         assert!(rule(&[emptied(0), founds.clone(), ends.clone()]).contains("exit status"));

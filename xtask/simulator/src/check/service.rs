@@ -111,7 +111,8 @@ pub fn watches(history: &History, model: &Model) -> Checked {
             .iter()
             .flat_map(|(at, response)| response.events.iter().map(|_| *at));
         for event in due(request, model) {
-            let (applied, arrival) = (model.time_of(revision(event)), arrivals.next());
+            let applied = model.time_of(revision(event));
+            let arrival = arrivals.next();
             let waits = time.start.max(applied)..arrival.unwrap_or(time.end);
             let fits = |time: &Range<Duration>| can_tell(history, *member, time);
             let hangs = |(_, harm): &(_, Harm)| matches!(harm.fault, Fault::HungDisk { .. });
@@ -194,10 +195,8 @@ pub fn full_disks(history: &History) -> Checked {
         return Ok(());
     };
     for (call, _) in history.answers::<PutRequest>() {
-        let (member, time) = (
-            call.member,
-            call.sent.saturating_sub(SNAPSHOT_MAX + SERVICE_MAX)..call.ended,
-        );
+        let member = call.member;
+        let time = call.sent.saturating_sub(SNAPSHOT_MAX + SERVICE_MAX)..call.ended;
         // Another fault may delay the snapshot.
         let [(full, harm)] = faults(history, member, &time).collect::<Vec<_>>()[..] else {
             continue;

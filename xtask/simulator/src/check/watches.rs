@@ -54,7 +54,9 @@ fn connection(
     for (at, response) in responses {
         let compacted = model.compacted(*at);
         let wrong = |rule, sent: String, next: Option<&Event>| {
-            let (time, request, next) = (Time(*at), brief(request), brief(&next));
+            let time = Time(*at);
+            let request = brief(request);
+            let next = brief(&next);
             broken(
                 rule,
                 *at,

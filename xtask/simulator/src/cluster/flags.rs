@@ -85,7 +85,8 @@ fn with_common(settings: &Settings, mut flags: Vec<String>) -> Vec<String> {
 }
 
 pub(super) fn of_restore(settings: &Settings, number: usize, all: &[usize]) -> String {
-    let (all, url) = (list(all), url(number));
+    let all = list(all);
+    let url = url(number);
     let flags =
         format!("--name=n{number} --initial-cluster={all} --initial-advertise-peer-urls={url}");
     Vec::from_iter([flags].into_iter().chain(wal_dir(settings))).join(" ")

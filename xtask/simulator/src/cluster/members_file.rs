@@ -45,7 +45,8 @@ impl Cluster {
         let entry = |it: &(usize, Disks)| format!("{prefix}{}={}\n", it.0, url(number_of(it.0)));
         let list: String = volumes.iter().map(entry).collect();
         let start = |(original, disks): (usize, Disks)| {
-            let (name, number) = (format!("{prefix}{original}"), number_of(original));
+            let name = format!("{prefix}{original}");
+            let number = number_of(original);
             write_file(&disks, flags::MEMBERS_FILE, &list);
             let mut flags = flags::with_members_file(&self.settings, &name, number);
             flags.push("--initial-cluster-state=existing".into());

@@ -40,7 +40,8 @@ impl Cluster {
         let drive = Arc::new(drive);
         let network = self.network.clone();
         if self.settings.replica {
-            let (initial, settings) = (machine.initial.clone(), self.settings.clone());
+            let initial = machine.initial.clone();
+            let settings = self.settings.clone();
             Member::start_replica(
                 Setup {
                     number,

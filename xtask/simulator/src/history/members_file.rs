@@ -69,14 +69,17 @@ pub struct LoggedChange<'h> {
 impl History {
     /// Replays the membership changes in the log.
     pub fn changes(&self) -> Vec<LoggedChange<'_>> {
-        let (mut changes, mut members, mut index) = (Vec::new(), Membership::new(), 0);
+        let mut changes = Vec::new();
+        let mut members = Membership::new();
+        let mut index = 0;
         for applied in self.applied.iter().filter(|it| it.entry.changes_members) {
             if applied.index <= index {
                 continue;
             }
             index = applied.index;
             let change = ConfChange::decode(&applied.entry.data[..]).unwrap_or_default();
-            let (id, before) = (change.node_id, members.clone());
+            let id = change.node_id;
+            let before = members.clone();
             if change.kind() == Some(ConfChangeType::RemoveNode) {
                 members.remove(&id);
             } else if let Some(member) = members.get_mut(&id) {

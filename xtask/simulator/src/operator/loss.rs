@@ -86,7 +86,8 @@ impl Operator {
             return None;
         }
         let harm = self.aim(strike, None);
-        let (member, mut copy) = (harm.members[0], None);
+        let member = harm.members[0];
+        let mut copy = None;
         if harm.fault == Fault::Rollback {
             let down = Harm::new(Fault::Kill, harm.members.clone());
             self.tell(&down, ", and its files are copied");
@@ -108,7 +109,8 @@ impl Operator {
 
     /// Kills the member, and starts it again on other disks.
     pub(super) async fn take_down(&self, harm: &Harm, disks: impl Future<Output = Disks>) {
-        let (cluster, member) = (&self.cluster, harm.members[0]);
+        let cluster = &self.cluster;
+        let member = harm.members[0];
         let down = Harm::new(Fault::Kill, vec![member]);
         self.tell(&down, "");
         cluster.journal.open().damaged.insert(member);
@@ -135,7 +137,8 @@ impl Operator {
 
     /// Kills a wiped member whenever nobody has reached it at its start. If its flags name only itself, it would found a cluster.
     async fn hold_back(&self, member: usize) {
-        let (cluster, down) = (&self.cluster, Harm::new(Fault::Kill, vec![member]));
+        let cluster = &self.cluster;
+        let down = Harm::new(Fault::Kill, vec![member]);
         loop {
             if cluster.journal.cue(UNREACHED).receive().await == Some(member) {
                 self.tell(&down, ", because nobody has reached it");
@@ -147,7 +150,8 @@ impl Operator {
     /// Waits until all members list the same voters, one for each machine, and know that these have started.
     async fn until_whole(&self, client: &mut Client) {
         loop {
-            let (numbers, mut lists) = (self.cluster.numbers(), Vec::new());
+            let numbers = self.cluster.numbers();
+            let mut lists = Vec::new();
             for number in &numbers {
                 client.member = *number;
                 let listed = client.call(MemberListRequest::default()).await;
@@ -183,7 +187,8 @@ pub(super) async fn catch_up(client: &mut Client, member: usize) {
 }
 
 pub(super) fn damage(disks: &Disks, part: Part, has_log_disk: bool) -> io::Result<()> {
-    let (data, database) = (&disks[Volume::Data as usize], Path::new(DATABASE));
+    let data = &disks[Volume::Data as usize];
+    let database = Path::new(DATABASE);
     let (log, dir) = match has_log_disk {
         true => (
             &disks[Volume::Log as usize],

@@ -81,7 +81,8 @@ impl Operator {
                 sleep(RETRY).await;
             }
             {
-                let (history, now) = (&mut journal.open().history, system::now());
+                let history = &mut journal.open().history;
+                let now = system::now();
                 let has_files =
                     |it: &LoggedMember| it.machine == number && history.has_published(it, now);
                 if !intact_voters(history).0.iter().any(has_files) {
@@ -102,7 +103,8 @@ impl Operator {
     /// Gives every machine the last usable list, and waits until the cluster matches it. Returns the machines that must
     /// now serve clients.
     pub async fn converge(&self) -> Vec<usize> {
-        let (journal, begun) = (&self.cluster.journal, system::now());
+        let journal = &self.cluster.journal;
+        let begun = system::now();
         let mut matches_since = begun;
         loop {
             let versions = self.versions.lock().clone();
@@ -113,9 +115,12 @@ impl Operator {
                 self.edit(Listing::Members(set), Duration::ZERO).await;
             }
             sleep(RETRY).await;
-            let (mut pages, now) = (journal.open(), system::now());
-            let (history, listed) = (&pages.history, machines_in(set).collect::<Vec<_>>());
-            let (members, intact) = (history.membership_at(now), intact_voters(history).0);
+            let mut pages = journal.open();
+            let now = system::now();
+            let history = &pages.history;
+            let listed = machines_in(set).collect::<Vec<_>>();
+            let members = history.membership_at(now);
+            let intact = intact_voters(history).0;
             let is_done =
                 |it: &&LoggedMember| listed.contains(&it.machine) && history.has_published(it, now);
             if members.len() != listed.len()

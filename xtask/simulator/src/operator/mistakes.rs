@@ -42,7 +42,8 @@ impl Operator {
     }
 
     async fn at_one(&self, number: usize, harm: &Harm, time: Duration, backup: &[u8]) {
-        let (cluster, empty) = (&self.cluster, || (empty_disks(), false));
+        let cluster = &self.cluster;
+        let empty = || (empty_disks(), false);
         let files = |are_old| Sign::Files {
             are_old,
             by_rollout: false,
@@ -123,7 +124,8 @@ impl Operator {
     ) -> Files {
         let cluster = &self.cluster;
         let swapping = async {
-            let (old, now) = (cluster.copy_disks(number), cluster.copy_disks(number));
+            let old = cluster.copy_disks(number);
+            let now = cluster.copy_disks(number);
             let was_damaged = cluster.journal.open().damaged.contains(&number);
             let (disks, is_damaged) = new((now, was_damaged));
             cluster.swap_disks(number, disks, false);

@@ -36,7 +36,8 @@ const POLL: Duration = Duration::from_millis(20);
 impl Operator {
     /// Runs copies of some machines for `time`, on the same network but with their own addresses and members file.
     pub(super) async fn run_clones(&self, harm: &Harm, time: Duration) {
-        let (cluster, mut volumes) = (&self.cluster, Vec::new());
+        let cluster = &self.cluster;
+        let mut volumes = Vec::new();
         for &number in &harm.members {
             volumes.push((number, self.copy_volume(number).await));
         }

@@ -102,10 +102,8 @@ impl Plan {
         });
         if seed.is_multiple_of(3) && !has_large_puts {
             let mut draft = Draft::new(!seed);
-            let (first_ms, fault) = (
-                SETTLED_MS + draft.time() / 2,
-                draft.one_of(&[Fault::Kill, Fault::PowerLoss]),
-            );
+            let first_ms = SETTLED_MS + draft.time() / 2;
+            let fault = draft.one_of(&[Fault::Kill, Fault::PowerLoss]);
             for crash in 0..4 {
                 let members = plan.settings.members;
                 draft.strike(
@@ -220,7 +218,8 @@ impl Draft {
     /// Adds clients, a kill, and a cut that is mostly long enough for a snapshot.
     fn usual(&mut self) {
         for (fault, for_ms) in [(Fault::Kill, self.length()), (Fault::Cut, FAULT_MS)] {
-            let (at_ms, first) = (self.time(), self.random.random_range(0..3));
+            let at_ms = self.time();
+            let first = self.random.random_range(0..3);
             self.strike(
                 at_ms,
                 for_ms,
@@ -230,7 +229,8 @@ impl Draft {
                 },
             );
         }
-        let (clients, bytes) = (self.one_of(&[4, 8]), self.one_of(&[0, 200, 3000]));
+        let clients = self.one_of(&[4, 8]);
+        let bytes = self.one_of(&[0, 200, 3000]);
         for _ in 0..clients {
             self.client(Task::Keys { bytes }, REQUESTS / clients);
         }
@@ -282,7 +282,8 @@ impl Draft {
 
     /// Adds faults of these kinds, some of them at once. Some wait for one of the cues.
     fn faults(&mut self, count: usize, kinds: &[Fault], cues: &[&str]) {
-        let (together, cued) = (self.one_of(&[0.0, 0.4, 0.7]), self.one_of(&[0.3, 0.7]));
+        let together = self.one_of(&[0.0, 0.4, 0.7]);
+        let cued = self.one_of(&[0.3, 0.7]);
         let mut at_ms = self.time();
         for _ in 0..count {
             at_ms = match self.random.random_bool(together) {
@@ -309,7 +310,9 @@ impl Draft {
 
     /// Adds two faults. The second waits for a line that the first one causes.
     fn pair(&mut self, (cause, first): (Fault, usize), cue: &str, second: Strike) {
-        let (at_ms, cause_ms, second_ms) = (self.time(), self.length(), self.length());
+        let at_ms = self.time();
+        let cause_ms = self.length();
+        let second_ms = self.length();
         let cue = Some((cue.into(), self.one_of(&[0, 0, 1, 20])));
         self.strike(at_ms, second_ms, Strike { cue, ..second });
         self.strike(
@@ -323,9 +326,11 @@ impl Draft {
     }
 
     fn fault(&mut self) -> Fault {
-        let (ms, percent) = (self.one_of(&[50, 400, 3000]), self.one_of(&[5, 30, 100]));
+        let ms = self.one_of(&[50, 400, 3000]);
+        let percent = self.one_of(&[5, 30, 100]);
         let seconds = self.one_of(&[-3600, -20, -2, 2, 20, 3600]);
-        let (writes, full) = (self.random.random(), self.one_of(&FULL));
+        let writes = self.random.random();
+        let full = self.one_of(&FULL);
         self.one_of(&[
             Fault::Cut,
             Fault::Split,

@@ -155,7 +155,10 @@ replace! {
         // SAFETY: the caller passes a name, and room for the result, which consists of integers.
         let (name, to) = unsafe { (path(name), zeroed(to)) };
         let free = drive.free_bytes(name) / BLOCK_BYTES;
-        (to.f_frsize, to.f_blocks, to.f_bfree, to.f_bavail) = (BLOCK_BYTES, DISK_BYTES / BLOCK_BYTES, free, free);
+        to.f_frsize = BLOCK_BYTES;
+to.f_blocks = DISK_BYTES / BLOCK_BYTES;
+to.f_bfree = free;
+to.f_bavail = free;
         Ok(0)
     }
     // Callers never look into a `DIR`, so its address can be the descriptor.

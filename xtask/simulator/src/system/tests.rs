@@ -18,7 +18,8 @@ fn busy() -> (Vec<u32>, Vec<u32>) {
     let (sender, receiver) = mpsc::sync_channel(2);
     let order = thread::scope(|scope| {
         for number in 0..4 {
-            let (sender, gate) = (sender.clone(), &gate);
+            let sender = sender.clone();
+            let gate = &gate;
             scope.spawn(move || {
                 for round in 0..20 {
                     thread::sleep(Duration::from_secs((number * 7 + round % 3).into()));
@@ -56,7 +57,8 @@ fn sleep_takes_no_real_time() {
     const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
     let real = Instant::now();
     let ((elapsed, wall), summary) = simulate(1, false, || {
-        let (instant, wall) = (Instant::now(), SystemTime::now());
+        let instant = Instant::now();
+        let wall = SystemTime::now();
         thread::spawn(|| thread::sleep(YEAR)).join().unwrap();
         (instant.elapsed(), wall.elapsed().unwrap())
     });

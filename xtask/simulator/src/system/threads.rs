@@ -43,7 +43,8 @@ unsafe extern "C" fn syscall(
 ) -> c_long {
     if SIMULATED.get() {
         // The upper half of a register is undefined for an argument of 32 bits.
-        let (operation, value) = (b as c_int, c as u32);
+        let operation = b as c_int;
+        let value = c as u32;
         match (number, operation & libc::FUTEX_CMD_MASK) {
             (libc::SYS_futex, command @ (libc::FUTEX_WAIT | libc::FUTEX_WAIT_BITSET)) => {
                 // SAFETY: the caller passes the address of a futex, and a time or null.

@@ -68,7 +68,8 @@ pub async fn enable_auth(client: &mut Client) {
 /// Adds a role with a permission, and deletes it. After each of the two, a random member is asked for the role.
 pub async fn use_role(client: &mut Client) -> Result<()> {
     let role = client.unique(0);
-    let (name, get) = (role.clone(), AuthRoleGetRequest { role: role.clone() });
+    let name = role.clone();
+    let get = AuthRoleGetRequest { role: role.clone() };
     client
         .call(AuthRoleAddRequest { name: name.clone() })
         .await?;
@@ -118,7 +119,8 @@ pub async fn downgrade(client: &mut Client) {
 /// Saves a snapshot of the client's member, and restores it.
 pub async fn back_up(client: &mut Client) -> Result<()> {
     client.call(read_all()).await?;
-    let (member, known) = (client.member, client.revision);
+    let member = client.member;
+    let known = client.revision;
     let file = save_backup(client).await?;
     let at = system::now();
     let restored = read_restored(&file, read_all()).await;

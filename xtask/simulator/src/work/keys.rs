@@ -20,7 +20,8 @@ const KEYS: u32 = 8;
 
 /// Sends a random request, with values of up to `bytes`.
 pub async fn any(client: &mut Client, bytes: usize) -> Result<()> {
-    let (key, bytes) = (key(client), client.random.random_range(0..=bytes));
+    let key = key(client);
+    let bytes = client.random.random_range(0..=bytes);
     let mut read = request::get(&key);
     let recently = (client.revision - client.random.random_range(0..20)).max(1);
     match client.random.random_range(0..20) {
@@ -62,7 +63,8 @@ pub async fn burst(client: &mut Client, time: Duration) {
     while system::now() < end {
         client.change_member();
         if client.random.random_ratio(1, 20) {
-            let (name, password) = (ROOT.into(), ROOT.into());
+            let name = ROOT.into();
+            let password = ROOT.into();
             drop(client.call(AuthenticateRequest { name, password }).await);
         } else {
             drop(any(client, 0).await);

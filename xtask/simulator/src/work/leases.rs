@@ -31,7 +31,8 @@ pub async fn session(mut client: Client, task: Task) {
     let Ok(lease) = client.call(LeaseGrantRequest { id: 0, ttl }).await else {
         return;
     };
-    let (id, done) = (lease.id, CancellationToken::new());
+    let id = lease.id;
+    let done = CancellationToken::new();
     let keeper = Client::new(client.cluster.clone(), client.random.random());
     let using = async {
         // After an error, the client gives up.
@@ -117,7 +118,8 @@ async fn lock(client: &mut Client, lease: i64) -> Result<()> {
 }
 
 async fn lead(client: &mut Client, lease: i64) -> Result<()> {
-    let (name, value) = (Bytes::from("election"), client.unique(0));
+    let name = Bytes::from("election");
+    let value = client.unique(0);
     let request = CampaignRequest {
         name: name.clone(),
         lease,

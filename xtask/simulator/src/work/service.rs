@@ -44,7 +44,8 @@ pub async fn put_or_read(client: &mut Client, writes: bool) {
 
 /// Keeps a lease alive for a time.
 pub async fn renew(mut client: Client, time: Duration) {
-    let (client, end) = (&mut client, system::now() + time);
+    let client = &mut client;
+    let end = system::now() + time;
     let Ok(lease) = errand(client, |_| LeaseGrantRequest { id: 0, ttl: TTL_S }).await else {
         return;
     };
@@ -65,10 +66,14 @@ async fn errand<M: Method<Response: Clone>>(
     client: &mut Client,
     request: impl Fn(&mut Client) -> M,
 ) -> Result<M::Response> {
-    (client.timeout, client.is_unlucky, client.goes_in_order) = (TIMEOUT, false, true);
+    client.timeout = TIMEOUT;
+    client.is_unlucky = false;
+    client.goes_in_order = true;
     let mut misses = Vec::new();
     loop {
-        let (member, sent, request) = (client.member, system::now(), request(client));
+        let member = client.member;
+        let sent = system::now();
+        let request = request(client);
         match client.call(request).await {
             Err(error) if !matches!(error, ServerError::Apply(_)) => misses.push(Miss {
                 member,
@@ -92,8 +97,11 @@ pub async fn probe_all(cluster: &Arc<Cluster>) {
 
 async fn probe(cluster: &Arc<Cluster>, member: usize) {
     let client = &mut Client::new(cluster.clone(), rand::random());
-    (client.member, client.timeout, client.is_unlucky) = (member, TIMEOUT, false);
-    let (sent, request) = (system::now(), read(client));
+    client.member = member;
+    client.timeout = TIMEOUT;
+    client.is_unlucky = false;
+    let sent = system::now();
+    let request = read(client);
     let is_ready = ask_readiness(client).await.ok();
     let error = match is_ready {
         Some(true) => client.call(request).await.err(),

@@ -29,7 +29,8 @@ impl Watcher {
             ..watch_all()
         };
         if client.random.random_ratio(1, 4) {
-            (request.key, request.range_end) = (key(client), "".into());
+            request.key = key(client);
+            request.range_end = "".into();
         }
         Watcher(request)
     }

@@ -14,7 +14,8 @@ const TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Writes a new key at one member, and reads all keys at another.
 pub async fn write_and_look(client: &mut Client, acknowledged: &mut BTreeSet<Bytes>) {
-    (client.timeout, client.is_unlucky) = (TIMEOUT, false);
+    client.timeout = TIMEOUT;
+    client.is_unlucky = false;
     let is_own = |client: &Client| !client.cluster.is_stranger(client.member);
     let key = Bytes::from([b"k", &client.unique(0)[..]].concat());
     let request = put(client, key.clone(), 0);

@@ -202,7 +202,8 @@ mod tests {
         let page = workspace::read(&page::path()).unwrap();
         let readme = workspace::read(&workspace::root().join("README.md")).unwrap();
         let mut overview = workspace::read(&page::overview_path()).unwrap();
-        let (mut new_page, mut new_readme) = (page.clone(), readme.clone());
+        let mut new_page = page.clone();
+        let mut new_readme = readme.clone();
         for (name, layout) in PARTS {
             let table = page::render(&page::read(&page, name).unwrap(), layout);
             page::replace(&mut new_page, name, &table).unwrap();

@@ -27,7 +27,8 @@ const PAIRS: usize = 7;
 
 /// Runs the workflow.
 pub fn bench(programs: &Programs, report: &mut Report) -> Result<()> {
-    let (server, clients) = (programs.server()?, Clients::build()?);
+    let server = programs.server()?;
+    let clients = Clients::build()?;
     // Not the system's folder for temporary files, which may be in memory.
     let dir = tempfile::tempdir_in(workspace::folder("bench")?)?;
     #[allow(deprecated, reason = "most users have such a key")]
@@ -43,7 +44,8 @@ pub fn bench(programs: &Programs, report: &mut Report) -> Result<()> {
         move_leader(with, 0)?;
         wait_backed_up(with)?;
         for case in &CASES {
-            let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+            let mut ours = Vec::new();
+            let mut theirs = Vec::new();
             for _ in 0..PAIRS {
                 ours.push(round(with, case, None, &clients)?);
                 // A backup that does nothing would cost nothing, and one that lags would slow the other cluster.

@@ -46,8 +46,11 @@ pub fn draw(page: &str) -> Result<String> {
     let mut bars: Vec<(&str, f64)> = BARS.into_iter().map(ratio).collect::<Result<_>>()?;
     bars.sort_by(|one, other| one.1.total_cmp(&other.1));
     let unit = LONGEST / bars.iter().fold(1.0, |most, (_, ratio)| ratio.max(most));
-    let (width, height) = (TITLES + LONGEST + NUMBER, ROW * (BARS.len() as f64 + 3.0));
-    let (go, top, bottom) = (TITLES + unit, 2.0 * ROW, height - ROW / 2.0);
+    let width = TITLES + LONGEST + NUMBER;
+    let height = ROW * (BARS.len() as f64 + 3.0);
+    let go = TITLES + unit;
+    let top = 2.0 * ROW;
+    let bottom = height - ROW / 2.0;
     // The background is for pages with a dark theme.
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width}\" height=\"{height}\" viewBox=\"0 0 {width} {height}\" \
@@ -59,8 +62,10 @@ pub fn draw(page: &str) -> Result<String> {
         top - 6.0
     );
     for (row, (title, ratio)) in (0..).zip(bars) {
-        let (y, length) = (top + ROW * f64::from(row) + 6.0, ratio * unit);
-        let (baseline, colour) = (y + 13.0, if ratio > 1.0 { "#d1711f" } else { "#2f6fb5" });
+        let y = top + ROW * f64::from(row) + 6.0;
+        let length = ratio * unit;
+        let baseline = y + 13.0;
+        let colour = if ratio > 1.0 { "#d1711f" } else { "#2f6fb5" };
         svg += &format!(
             "<text x=\"{}\" y=\"{baseline}\" text-anchor=\"end\">{title}</text>\n\
              <rect x=\"{TITLES}\" y=\"{y}\" width=\"{length:.0}\" height=\"17\" fill=\"{colour}\"/>\n\

@@ -43,7 +43,8 @@ pub fn bench(keys: u64, part: &str, programs: &Programs, report: &mut Report) ->
     let server = programs.server()?;
     Cluster::new(&[&server], FLAGS)?.run(|cluster| {
         let member = &cluster.members[0];
-        let (url, file) = (&member.client_url, member.data_dir.with_extension("db"));
+        let url = &member.client_url;
+        let file = member.data_dir.with_extension("db");
         let file = &*file.to_string_lossy();
         for added in [0..keys / 10, keys / 10..keys] {
             let keys = added.end;
@@ -60,7 +61,8 @@ pub fn bench(keys: u64, part: &str, programs: &Programs, report: &mut Report) ->
             }))?;
             let mut online = 0.0;
             let busy = block_on(puts_beside(url, 1, async {
-                let (server, url) = (server.clone(), url.clone());
+                let server = server.clone();
+                let url = url.clone();
                 online = spawn_blocking(move || {
                     seconds(&server, &["etcdctl", "du", "--endpoints", &url])
                 })
@@ -103,7 +105,8 @@ pub fn bench(keys: u64, part: &str, programs: &Programs, report: &mut Report) ->
 
 /// Returns the median duration of a command.
 fn seconds(server: &Path, words: &[&str]) -> Result<f64> {
-    let (first, mut times) = (Instant::now(), Vec::new());
+    let first = Instant::now();
+    let mut times = Vec::new();
     while first.elapsed() < SPAN {
         let begun = Instant::now();
         json_of(server, words)?;

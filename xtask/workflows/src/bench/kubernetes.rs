@@ -52,7 +52,8 @@ struct Stage {
 }
 
 pub fn bench(programs: &Programs, report: &mut Report) -> Result<()> {
-    let (server, baseline) = (programs.server()?, programs.baseline()?);
+    let server = programs.server()?;
+    let baseline = programs.baseline()?;
     let mut stages = [
         Stage::start(&server, "ours")?,
         Stage::start(&baseline.program, "other")?,
@@ -134,7 +135,8 @@ impl Stage {
     fn round(&mut self, round: usize) -> Result<Vec<Figure>> {
         let cpu = |cluster: &Cluster| cluster.members.iter().map(cpu_seconds).sum::<Result<f64>>();
         let before = block_on(self.connection.text("/metrics"))?;
-        let (used, begun) = (cpu(&self.cluster)?, Instant::now());
+        let used = cpu(&self.cluster)?;
+        let begun = Instant::now();
         let connection = &self.connection;
         let renewals = (0..).zip(&mut self.leases).map(|(node, lease)| async move {
             sleep_until(begun + ROUND * node / NODES).await;

@@ -69,7 +69,8 @@ pub fn bench(keys: u64, case: &str, programs: &Programs, report: &mut Report) ->
     }
     let containers = (0..3).map(|_| Container::new(MEMORY_LIMIT));
     let containers: Vec<_> = containers.collect::<Result<_>>()?;
-    let (server, clients) = (programs.server()?, &Clients::build()?);
+    let server = programs.server()?;
+    let clients = &Clients::build()?;
     let cluster_of = |size| {
         let mut cluster = Cluster::new(&vec![&*server; size], &["--quota-backend-bytes=-1"])?;
         for (member, container) in cluster.members.iter_mut().zip(&containers) {
@@ -225,7 +226,8 @@ fn list(client: &Client, keys: u64, report: &mut Report) -> Result<()> {
         let read = |_| timed(|| Ok(block_on(client.call(page.clone())).map(drop)?));
         anyhow::Ok(1e3 * median((0..21).map(read).collect::<Result<_>>()?))
     };
-    let (first, last) = (page_ms(0)?, page_ms(keys - PAGE_KEYS)?);
+    let first = page_ms(0)?;
+    let last = page_ms(keys - PAGE_KEYS)?;
     let figures = [("first page (ms)", first), ("last page (ms)", last)];
     add(report, "a page of a list", &figures);
     at_most(report, "first page ÷ last page", first / last, 2.0);
@@ -240,7 +242,8 @@ fn compact_and_defragment(
 ) -> Result<()> {
     eprintln!("compacting");
     update_two_percent(client, keys)?;
-    let (size, before) = (evict(member)?.metadata()?.len(), bytes_read(member)?);
+    let size = evict(member)?.metadata()?.len();
+    let before = bytes_read(member)?;
     let seconds = timed(|| compact(client))?;
     let share = (bytes_read(member)? - before) / size as f64;
     let figures = [("time (s)", seconds)];
@@ -273,7 +276,8 @@ fn recover_follower(
         ("a follower is replaced", LARGE_WRITES, true),
     ] {
         eprintln!("{name}");
-        let (first_term, mut seconds) = (term()?, 0.0);
+        let first_term = term()?;
+        let mut seconds = 0.0;
         let rate = with_writer(clients, client, writes, || {
             cluster.members[follower].kill();
             if is_replaced {

@@ -64,7 +64,8 @@ pub const CASES: &[Case] = &[
 ];
 
 async fn keep_alive(server: &Server<'_>) -> Result<Vec<Figure>> {
-    let (renewals, mut keepers) = (Arc::new(AtomicU64::new(0)), JoinSet::new());
+    let renewals = Arc::new(AtomicU64::new(0));
+    let mut keepers = JoinSet::new();
     for keeper in 0..KEEPERS {
         let client = Client::lazy(&server.endpoint)?;
         let ids = 1 + keeper * KEPT..1 + (keeper + 1) * KEPT;
@@ -74,14 +75,13 @@ async fn keep_alive(server: &Server<'_>) -> Result<Vec<Figure>> {
         keepers.spawn(renew(client, ids, renewals.clone()));
     }
     sleep(ROUND / 10).await;
-    let (begun, before, cpu_before) = (
-        Instant::now(),
-        renewals.load(Relaxed),
-        server.cpu_seconds()?,
-    );
+    let begun = Instant::now();
+    let before = renewals.load(Relaxed);
+    let cpu_before = server.cpu_seconds()?;
     sleep(ROUND).await;
     let renewed = (renewals.load(Relaxed) - before).max(1) as f64;
-    let (elapsed, cpu) = (begun.elapsed(), server.cpu_seconds()? - cpu_before);
+    let elapsed = begun.elapsed();
+    let cpu = server.cpu_seconds()? - cpu_before;
     if let Some(ended) = keepers.try_join_next() {
         ended.context("a client panicked")??;
     }

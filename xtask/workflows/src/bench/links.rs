@@ -82,8 +82,10 @@ pub fn bench(part: &str, programs: &Programs, report: &mut Report) -> Result<()>
     if rows.is_empty() {
         bail!("no case contains `{part}`");
     }
-    let (server, baseline) = (programs.server()?, programs.baseline()?);
-    let (ours, other) = (("ours", &*server), (baseline.name, &*baseline.program));
+    let server = programs.server()?;
+    let baseline = programs.baseline()?;
+    let ours = ("ours", &*server);
+    let other = (baseline.name, &*baseline.program);
     for row in rows {
         let values = match row.has_real_objects {
             true => workspace::or_skip(kubernetes::objects(&server))?,
@@ -144,7 +146,8 @@ fn noise() -> Bytes {
 
 /// The seconds that the bytes of a row take on one connection.
 async fn plain_tcp(row: &Row) -> io::Result<f64> {
-    let (listener, mut wires) = (TcpListener::bind("127.0.0.1:0").await?, Wires::default());
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let mut wires = Wires::default();
     let address = wires.add(listener.local_addr()?)?;
     wires.set(Some(row.shape));
     let begun = Instant::now();
@@ -167,7 +170,8 @@ async fn plain_tcp(row: &Row) -> io::Result<f64> {
 /// Measures the puts, and both ways to catch up: the time from the start of the follower until it is healthy, and the bytes on
 /// all links meanwhile.
 fn measure(row: &Row, values: &[Bytes], programs: [&Path; 3]) -> Result<Vec<Figure>> {
-    let (mut cluster, mut wires) = (Cluster::new(&programs, FLAGS)?, Wires::default());
+    let mut cluster = Cluster::new(&programs, FLAGS)?;
+    let mut wires = Wires::default();
     for member in &mut cluster.members {
         let own = member.peer_url.trim_start_matches("http://").parse();
         let own = own.with_context(|| member.peer_url.to_owned())?;
@@ -194,7 +198,8 @@ fn measure(row: &Row, values: &[Bytes], programs: [&Path; 3]) -> Result<Vec<Figu
                 thread::sleep(COMPACTION_WAIT);
             }
             wires.set(Some(row.shape));
-            let (begun, before) = (Instant::now(), wires.carried());
+            let begun = Instant::now();
+            let before = wires.carried();
             cluster.start(FOLLOWER)?;
             let follower = &mut cluster.members[FOLLOWER];
             let rate = row.shape.bytes_per_second / 5.0;
@@ -212,10 +217,8 @@ fn measure(row: &Row, values: &[Bytes], programs: [&Path; 3]) -> Result<Vec<Figu
             if needs_snapshot && snapshots < Some(1.0) {
                 bail!("the follower has caught up without a snapshot");
             }
-            let (follower, revision) = (
-                Client::lazy(&follower.client_url)?,
-                block_on(leader.revision())?,
-            );
+            let follower = Client::lazy(&follower.client_url)?;
+            let revision = block_on(leader.revision())?;
             // A linearizable read waits for the last writes.
             block_on(follower.call(RangeRequest {
                 key: "steady".into(),
@@ -251,7 +254,8 @@ async fn write_steadily(leader: Client, bytes_per_second: f64) -> Result<()> {
     let ticks = stream::unfold(ticks, |mut ticks| async {
         Some((Ok(ticks.tick().await), ticks))
     });
-    let (leader, value) = (&leader, &noise());
+    let leader = &leader;
+    let value = &noise();
     let write = |_| async move {
         leader.call(put("steady", value.clone())).await?;
         Ok(())
@@ -261,9 +265,11 @@ async fn write_steadily(leader: Client, bytes_per_second: f64) -> Result<()> {
 
 /// Transactions that put these values in turn, under new keys, until they have so many bytes.
 fn entries(values: &[Bytes], bytes: usize) -> Vec<TxnRequest> {
-    let (mut values, mut total) = ((1..).zip(values.iter().cloned().cycle()), 0);
+    let mut values = (1..).zip(values.iter().cloned().cycle());
+    let mut total = 0;
     let next = || {
-        let (before, mut puts) = (total, Vec::new());
+        let before = total;
+        let mut puts = Vec::new();
         while total < bytes.min(before + ENTRY.0) && puts.len() < ENTRY.1 {
             let (key, value) = values.next()?;
             total += value.len();

@@ -49,7 +49,8 @@ fn renew(server: &Server, nodes: u64, updates: u64) -> Result<Vec<Figure>> {
         "value_bytes": VALUE_BYTES,
     });
     let measured = server.clients.run(&load, || server.cpu_seconds_of_all())?;
-    let (updates, figure) = (updates as f64, |path| measured.figure(path));
+    let updates = updates as f64;
+    let figure = |path| measured.figure(path);
     Ok(vec![
         Rate.of("updates per second", updates / figure("/seconds")?),
         Cost.of(

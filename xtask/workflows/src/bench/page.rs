@@ -128,7 +128,8 @@ pub fn render(cells: &[Cell], layout: Layout) -> String {
 pub fn read(page: &str, name: &str) -> Result<Vec<Cell>> {
     let lines = page[between_markers(page, name)?].lines();
     let mut rows = lines.map(|line| Vec::from_iter(line.split('|').skip(1).map(str::trim)));
-    let (head, mut cells) = (rows.next().unwrap_or_default(), Vec::new());
+    let head = rows.next().unwrap_or_default();
+    let mut cells = Vec::new();
     for row in rows.skip(1) {
         for (column, text) in head.iter().zip(&row).skip(1) {
             let listed = row[0].split_once(": ").filter(|_| *column == LIST_HEAD);

@@ -70,7 +70,8 @@ pub fn bench(part: &str, programs: &Programs, report: &mut Report) -> Result<()>
     if cases.is_empty() {
         bail!("no case contains `{part}`");
     }
-    let (server, baseline) = (programs.server()?, programs.baseline()?);
+    let server = programs.server()?;
+    let baseline = programs.baseline()?;
     for (name, measure) in cases {
         eprintln!("{name} …");
         if let Some([ours, theirs]) = measure([&server, &baseline.program])? {
@@ -125,7 +126,8 @@ fn puts(programs: [&Path; 2], per_second: u32, flags: &[&str]) -> Result<Option<
     };
     let written = |at: usize| -> Result<f64> { volumes[at].iter().map(Volume::written).sum() };
     put_for(SETTLING)?;
-    let (before, begun) = (each([0, 1], written)?, Instant::now());
+    let before = each([0, 1], written)?;
+    let begun = Instant::now();
     put_for(PUTTING)?;
     let member_seconds = MEMBERS as f64 * begun.elapsed().as_secs_f64();
     let figures = each([0, 1], |at| {

@@ -110,7 +110,9 @@ async fn run(
 ) -> Result<(Vec<Duration>, Vec<Duration>, u64)> {
     let mut workers = Workers::default();
     for _ in 0..readers {
-        let (stop, everything, mut reads) = (workers.stop(), everything.clone(), 0u64);
+        let stop = workers.stop();
+        let everything = everything.clone();
+        let mut reads = 0u64;
         let reader = Client::with_timeout(asked, READ_DEADLINE)?;
         workers.spawn(async move {
             while !stop.is_cancelled() {
@@ -123,7 +125,8 @@ async fn run(
             Ok(reads)
         });
     }
-    let (url, stop_health) = (format!("{leader}/health"), workers.stop());
+    let url = format!("{leader}/health");
+    let stop_health = workers.stop();
     let health = tokio::task::spawn_blocking(move || {
         let mut took = Vec::new();
         while !stop_health.is_cancelled() {
@@ -149,7 +152,8 @@ fn put_latencies(leader: &str) -> Result<Vec<Duration>> {
         .build()?;
     runtime.block_on(async {
         let client = Client::lazy(leader)?;
-        let (begun, mut took) = (Instant::now(), Vec::new());
+        let begun = Instant::now();
+        let mut took = Vec::new();
         while begun.elapsed() < ROUND {
             let put = Instant::now();
             client.put("beside", "v").await?;

@@ -40,7 +40,8 @@ pub fn bench(report: &mut Report) -> Result<()> {
         ("ezraft", &ezraft, "ezraft"),
     ];
     for (name, load @ [.., state_bytes]) in LOADS {
-        let (mut with_view, mut without_view) = (Vec::new(), Vec::new());
+        let mut with_view = Vec::new();
+        let mut without_view = Vec::new();
         let mut others = libraries.map(|_| Vec::new());
         for _ in 0..ROUNDS {
             with_view.push(run(&ours, "view", load)?);

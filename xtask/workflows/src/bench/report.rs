@@ -103,7 +103,9 @@ impl Report {
         ours: &[Vec<Figure>],
         theirs: &[Vec<Figure>],
     ) -> Vec<String> {
-        let (mut lines, mut figures, other) = (Vec::new(), Vec::new(), self.reference.name());
+        let mut lines = Vec::new();
+        let mut figures = Vec::new();
+        let other = self.reference.name();
         for figure @ Figure { name, kind, .. } in ours[0].iter().copied() {
             let [ours, theirs] = [ours, theirs].map(|rounds| {
                 let named = rounds.iter().flatten().filter(|one| one.name == name);
@@ -167,7 +169,8 @@ pub fn cells(cases: &Value) -> Option<Vec<Cell>> {
     for case in cases.as_array()? {
         for figure in case["figures"].as_array()? {
             if let Some(text) = figure["cell"].as_str() {
-                let (case, figure) = (case["case"].as_str()?, figure["figure"].as_str()?);
+                let case = case["case"].as_str()?;
+                let figure = figure["figure"].as_str()?;
                 cells.push(Cell::new(case, figure, text));
             }
         }

@@ -40,7 +40,8 @@ pub fn bench(part: &str, only_ours: bool, programs: &Programs, report: &mut Repo
         has_recovery || !cases.is_empty(),
         "no case contains `{part}`"
     );
-    let (server, clients) = (programs.server()?, go_etcd::build_peer("restarts")?);
+    let server = programs.server()?;
+    let clients = go_etcd::build_peer("restarts")?;
     for (name, is_secure) in cases {
         let ours = run(&server, &clients, is_secure)?;
         let mut theirs = Vec::new();
@@ -68,7 +69,8 @@ pub fn bench(part: &str, only_ours: bool, programs: &Programs, report: &mut Repo
 fn run(server: &Path, clients: &Path, is_secure: bool) -> Result<Value> {
     // The client logs in for every stream that it opens. At the default cost, this would only measure bcrypt.
     let mut cluster = Cluster::new(&[server; 3], &["--bcrypt-cost=4"])?;
-    let (mut command, files) = (workspace::program(clients), crate::tempdir()?);
+    let mut command = workspace::program(clients);
+    let files = crate::tempdir()?;
     if is_secure {
         let certificates = Certificates::new(files.path())?;
         cluster.secure_clients(&certificates.certificate, &certificates.key)?;

@@ -164,7 +164,8 @@ pub fn measure(
     if cases.is_empty() {
         bail!("no case contains `{part}`");
     }
-    let (server, clients) = (programs.server()?, Clients::build()?);
+    let server = programs.server()?;
+    let clients = Clients::build()?;
     let baseline = programs.baseline()?;
     let files = crate::tempdir()?;
     let certificates = secure
@@ -187,7 +188,8 @@ pub fn measure(
         let mut ours = cluster(&server, members)?;
         let mut theirs = cluster(&baseline.program, members)?;
         for case in cases {
-            let (mut of_ours, mut of_theirs) = (Vec::new(), Vec::new());
+            let mut of_ours = Vec::new();
+            let mut of_theirs = Vec::new();
             for _ in 0..if case.once { 1 } else { ROUNDS } {
                 let run = |cluster: &mut Cluster, name| {
                     let figures = round(cluster, case, authority.as_deref(), &clients);

@@ -66,7 +66,8 @@ type Row = (&'static str, Vec<Figure>);
 
 /// Runs the workflow.
 pub fn bench(options: &cli::Store, programs: &Programs, report: &mut Report) -> Result<()> {
-    let (server, clients) = (programs.server()?, Clients::build()?);
+    let server = programs.server()?;
+    let clients = Clients::build()?;
     let ours = measure(&server, options, &clients)?;
     // With more keys, Go's server would take hours.
     let theirs = match options.only_ours || options.keys > cli::Store::KEYS {
@@ -180,7 +181,9 @@ impl Steps<'_> {
 
     /// Kills and starts the member. Each start has an election, so this row counts none.
     fn restart(&mut self) -> Result<()> {
-        let (cluster, mut times, mut peak) = (&mut *self.cluster, Vec::new(), 0.0_f64);
+        let cluster = &mut *self.cluster;
+        let mut times = Vec::new();
+        let mut peak = 0.0_f64;
         for _ in 0..ROUNDS {
             cluster.members[0].kill();
             let begun = Instant::now();
@@ -248,10 +251,8 @@ async fn log_is_cut(client: &Client) -> Result<()> {
 /// Adds a learner, waits until it has the keys, and removes it.
 fn teach(cluster: &mut Cluster, learner: Member, client: &Client) -> Result<Vec<Figure>> {
     let add = request::add_learner(&learner.peer_url);
-    let (revision, pupil) = (
-        block_on(client.revision())?,
-        Client::lazy(&learner.client_url)?,
-    );
+    let revision = block_on(client.revision())?;
+    let pupil = Client::lazy(&learner.client_url)?;
     let id = block_on(client.call(add))?.member.unwrap_or_default().id;
     let mut figures = beside_puts(&client.endpoint, || {
         cluster.join(learner)?;

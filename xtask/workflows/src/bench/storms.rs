@@ -118,7 +118,8 @@ pub fn bench(
         return Ok(());
     }
     raise_limit_of_files();
-    let (server, clients) = (programs.server()?, Clients::build()?);
+    let server = programs.server()?;
+    let clients = Clients::build()?;
     let baseline = (!options.only_ours).then(|| programs.baseline());
     let baseline = baseline.transpose()?;
     for row in rows {
@@ -243,7 +244,8 @@ fn run_storm(
 
 /// Watches the members for this long. Returns their peak of memory, and what happened if one of them was lost.
 fn look_after(cluster: &mut Cluster, length: Duration) -> (f64, Option<String>) {
-    let (begun, mut peak) = (Instant::now(), 0.0_f64);
+    let begun = Instant::now();
+    let mut peak = 0.0_f64;
     while begun.elapsed() < length {
         sleep(LOOK_PAUSE);
         let ended = cluster

@@ -22,7 +22,8 @@ const RUNS: usize = 20;
 
 /// Runs the workflow.
 pub fn bench(programs: &Programs, report: &mut Report) -> Result<()> {
-    let (server, go) = (programs.server()?, GoEtcd::obtain(MEASURED)?);
+    let server = programs.server()?;
+    let go = GoEtcd::obtain(MEASURED)?;
     let etcdutl = go.etcdutl()?;
     let mut cluster = Cluster::new(&[&server], FLAGS)?;
     cluster.start_all()?;
@@ -46,7 +47,8 @@ pub fn bench(programs: &Programs, report: &mut Report) -> Result<()> {
     ];
     for (title, gos, words) in commands {
         let ours = [&[&title[.."etcdctl".len()]], words].concat();
-        let (mut of_ours, mut of_go) = (Vec::new(), Vec::new());
+        let mut of_ours = Vec::new();
+        let mut of_go = Vec::new();
         for _ in 0..RUNS {
             of_ours.push(vec![Cost.of("time (ms)", milliseconds(&server, &ours)?)]);
             of_go.push(vec![Cost.of("time (ms)", milliseconds(gos, words)?)]);

@@ -31,7 +31,8 @@ const WINDOWS: [(usize, usize); 3] = [(1, 1 << 20), (64, 1 << 20), (2048, 16 << 
 pub fn bench(report: &mut Report) -> Result<()> {
     let program = workspace::build_bench("transport-http", "transport")?;
     let start = |mode| Background::start(workspace::program(&program).arg(mode));
-    let (mut ours, mut tcp) = (start("transport")?, start("tcp")?);
+    let mut ours = start("transport")?;
+    let mut tcp = start("tcp")?;
     let go = workspace::or_skip(go_etcd::build_peer("bench"))?;
     let go = go.map(|go| Background::start(&mut workspace::program(go)));
     let mut go = go.transpose()?;
@@ -43,7 +44,8 @@ pub fn bench(report: &mut Report) -> Result<()> {
                 let answer = program.line()?;
                 figures(&answer).with_context(|| format!("no figures in `{answer}`"))
             };
-            let (mut of_ours, mut of_go) = (Vec::new(), Vec::new());
+            let mut of_ours = Vec::new();
+            let mut of_go = Vec::new();
             for _ in 0..ROUNDS {
                 let mut figures = run(&mut ours)?;
                 figures.push(Plain.of("raw TCP (µs)", run(&mut tcp)?[0].value));

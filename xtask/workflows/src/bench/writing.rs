@@ -33,7 +33,8 @@ pub fn key_name(number: u64) -> String {
 pub async fn load(endpoint: &str, keys: Range<u64>, value_bytes: usize) -> Result<()> {
     let clients = vec![Client::lazy(endpoint)?; LOADERS];
     let per_txn = (TXN_BYTES_MAX / value_bytes.max(1) as u64).clamp(1, TXN_KEYS_MAX);
-    let (end, firsts) = (keys.end, keys.step_by(per_txn as usize));
+    let end = keys.end;
+    let firsts = keys.step_by(per_txn as usize);
     let write = move |client: Client, first: u64| async move {
         let put = |key: u64| put(key_name(key), vec![b'v'; value_bytes]);
         let txn = request::txn((first..end.min(first + per_txn)).map(put));
@@ -71,9 +72,11 @@ pub async fn puts_beside(
 ) -> Result<Puts> {
     let mut workers = Workers::default();
     for putter in 0..putters {
-        let (client, stop) = (Client::lazy(url)?, workers.stop());
+        let client = Client::lazy(url)?;
+        let stop = workers.stop();
         workers.spawn(async move {
-            let (key, mut times) = (format!("beside/{putter}"), Vec::new());
+            let key = format!("beside/{putter}");
+            let mut times = Vec::new();
             while !stop.is_cancelled() {
                 let begun = Instant::now();
                 persistently(|| client.put(&key, [b'v'; VALUE_BYTES])).await?;

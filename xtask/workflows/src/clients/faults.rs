@@ -103,7 +103,8 @@ pub fn faults(
         ensure!(works.contains(&true), "no command works with either tool");
         for ((command, _), runs) in COMMANDS.iter().zip(works.chunks(2 * RUNS)) {
             let count = |runs: &[bool]| runs.iter().filter(|works| **works).count();
-            let (of_go, of_ours) = (count(&runs[..RUNS]), count(&runs[RUNS..]));
+            let of_go = count(&runs[..RUNS]);
+            let of_ours = count(&runs[RUNS..]);
             println!("{of_go:>3}{of_ours:>3}  {command}");
             if of_ours < of_go {
                 worse.push(format!("`{command}` if the first member {name} ({setup})"));
@@ -174,7 +175,8 @@ impl Run<'_> {
     }
 
     fn prepare(&self, client: &Client) -> Result<()> {
-        let (id, ttl) = (self.id, LEASE_S);
+        let id = self.id;
+        let ttl = LEASE_S;
         match self.proof {
             Proof::Turn => block_on(client.put(self.other(), "")).map(drop)?,
             Proof::Lease => block_on(client.call(LeaseGrantRequest { id, ttl })).map(drop)?,

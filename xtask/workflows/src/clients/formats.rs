@@ -240,11 +240,13 @@ pub fn compare(tool: &str, ours: &[Printed], go_prints: &[Printed], go: &GoEtcd)
     });
     let different: Vec<String> = different.collect();
     if different.is_empty() {
-        let (count, version) = (ours.len(), &go.version);
+        let count = ours.len();
+        let version = &go.version;
         println!("{count} command lines print the same with our {tool} and that of Go {version}");
         return Ok(());
     }
-    let (count, lines) = (different.len(), different.join("\n"));
+    let count = different.len();
+    let lines = different.join("\n");
     bail!("{count} command lines differ:\n{lines}")
 }
 
@@ -254,10 +256,8 @@ fn record(cluster: &mut Cluster, etcdctl: &Path) -> Result<Vec<Printed>> {
     member.kill();
     // There is none before the first start.
     let _ = fs::remove_dir_all(&member.data_dir);
-    let (endpoint, dir) = (
-        member.client_url.clone(),
-        member.log.with_extension("files"),
-    );
+    let endpoint = member.client_url.clone();
+    let dir = member.log.with_extension("files");
     workspace::create_dir(&dir)?;
     cluster.start_all()?;
     let id = i64::from_str_radix(LEASE, 16).unwrap_or_default();

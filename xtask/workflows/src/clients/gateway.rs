@@ -16,7 +16,8 @@ pub fn curl(endpoints: &[String]) -> Result<()> {
     let [first, second, third] = endpoints else {
         bail!("three members are expected, not {endpoints:?}");
     };
-    let (key, value) = (BASE64_STANDARD.encode("curl"), BASE64_STANDARD.encode("1"));
+    let key = BASE64_STANDARD.encode("curl");
+    let value = BASE64_STANDARD.encode("1");
     let mut watch = Background::start(&mut request(
         first,
         "watch",

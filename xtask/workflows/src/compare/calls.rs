@@ -172,7 +172,8 @@ fn deletes_to_end(txn: &TxnRequest) -> bool {
 /// A range of keys to read or delete. With users it never ends before it begins: whether Go permits that depends on the
 /// shape of a tree.
 fn key_range(random: &mut SmallRng, scene: Scene) -> (Bytes, Bytes) {
-    let (key, end) = (key(random), range_end(random));
+    let key = key(random);
+    let end = range_end(random);
     let is_backward = !end.is_empty() && *end != *b"\0" && end < key;
     if scene.has_users && is_backward {
         (end, key)

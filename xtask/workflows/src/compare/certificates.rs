@@ -110,7 +110,8 @@ impl Pair {
             Ok(cluster)
         };
         let dir = files.certificate.parent().unwrap_or(Path::new("."));
-        let (id, cluster) = (MemberId(1), ClusterId(1));
+        let id = MemberId(1);
+        let cluster = ClusterId(1);
         Ok(Pair {
             go: start(&go.etcd)?,
             ours: start(server)?,
@@ -196,7 +197,8 @@ impl Stage {
         write(&self.shown.files.certificate, &form.chain)?;
         write(&self.shown.files.key, &form.key)?;
         sleep(UNSEEN_MAX).await;
-        let (usual, shown) = (&mut self.usual, &mut self.shown);
+        let usual = &mut self.usual;
+        let shown = &mut self.shown;
         // One of both sides has the form: first the client, then the server.
         let (by_client, by_server) = tokio::join!(
             connect(

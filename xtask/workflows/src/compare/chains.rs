@@ -23,11 +23,14 @@ pub fn compare(seed: u64) -> Result<()> {
     println!("== {CHAINS} random chains at Go's verifier and at ours; --seed {seed} repeats them");
     let mut draw = workspace::program(go_etcd::build_peer("chains")?);
     draw.args([seed, CHAINS as u64, NOW_SECONDS].map(|number| number.to_string()));
-    let (dir, mut accepted, mut wrong) = (workspace::folder("chains")?, 0, 0);
+    let dir = workspace::folder("chains")?;
+    let mut accepted = 0;
+    let mut wrong = 0;
     let mut stricter = BTreeMap::<String, usize>::new();
     for (number, line) in workspace::output_of(&mut draw)?.lines().enumerate() {
         let sample = workspace::parsed(line)?;
-        let (trusted, chain) = (list(&sample["trusted"])?, list(&sample["chain"])?);
+        let trusted = list(&sample["trusted"])?;
+        let chain = list(&sample["chain"])?;
         let name = sample["server_name"].as_str();
         match (
             verify(&trusted, &chain, name, NOW_SECONDS),

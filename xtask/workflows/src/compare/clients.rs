@@ -85,7 +85,9 @@ enum Ending {
 
 /// Runs the mixes of `--seeds`, or that of one seed.
 pub fn compare(options: cli::CompareClients, seed: Option<u64>) -> Result<()> {
-    let (is_short, jobs, server) = (options.short, options.jobs.max(1), options.server);
+    let is_short = options.short;
+    let jobs = options.jobs.max(1);
+    let server = options.server;
     let usual = if is_short { SHORT_SEEDS } else { SEEDS };
     let seeds = cli::chosen_seeds(seed, options.seeds).unwrap_or(usual);
     let needed = GoEtcd::obtain(COMPARED).and_then(|go| Ok((go, Mixes::build(is_short)?)));
@@ -124,8 +126,10 @@ pub fn compare(options: cli::CompareClients, seed: Option<u64>) -> Result<()> {
 
 impl Comparison {
     fn run_all(&self, seeds: Range<u64>, jobs: usize) -> Vec<(u64, Ending)> {
-        let (count, begun) = (seeds.end - seeds.start, Instant::now());
-        let (seeds, mut endings) = (Mutex::new(seeds), Vec::new());
+        let count = seeds.end - seeds.start;
+        let begun = Instant::now();
+        let seeds = Mutex::new(seeds);
+        let mut endings = Vec::new();
         let next = || seeds.lock().ok()?.next();
         let (sender, results) = mpsc::sync_channel(jobs);
         thread::scope(|threads| {
@@ -141,7 +145,8 @@ impl Comparison {
                 let (ending, text) =
                     result.unwrap_or_else(|why| (Ending::Failed, format!("FAILED: {why:#}")));
                 endings.push((seed, ending));
-                let (done, seconds) = (endings.len(), begun.elapsed().as_secs());
+                let done = endings.len();
+                let seconds = begun.elapsed().as_secs();
                 println!("{done} of {count}, {seconds} s: mix {seed}, {text}");
                 if ending == Ending::Failed {
                     println!("  to repeat it: {} --seed {seed}\n", self.command);

@@ -90,7 +90,8 @@ enum Ending {
 
 /// Runs the rows whose names contain a text.
 pub fn compare(options: cli::CompareFaults) -> Result<()> {
-    let (text, is_short) = (options.text.unwrap_or_default(), options.short);
+    let text = options.text.unwrap_or_default();
+    let is_short = options.short;
     let rows = select(&text, is_short)?;
     let needed = sandbox::check().and_then(|()| GoEtcd::obtain(COMPARED));
     let Some(go) = workspace::or_skip(needed)? else {
@@ -147,8 +148,10 @@ fn run_table(all: Vec<Row>, server: &Path, go: &GoEtcd, judges_timings: bool) ->
         "== {count} faults at Go {} and at ours, {AT_ONCE} at a time; each takes about a minute",
         go.version
     );
-    let (next, done) = (AtomicUsize::new(0), AtomicUsize::new(0));
-    let (runtime, begun) = (Handle::current(), Instant::now());
+    let next = AtomicUsize::new(0);
+    let done = AtomicUsize::new(0);
+    let runtime = Handle::current();
+    let begun = Instant::now();
     let work = || {
         let _entered = runtime.enter();
         let mut endings = Vec::new();

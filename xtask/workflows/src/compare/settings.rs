@@ -49,7 +49,8 @@ pub fn compare(ours: &Path, go: &GoEtcd, part: &str) -> Result<()> {
         go.version
     );
     let folder = crate::tempdir()?;
-    let (next, begun) = (AtomicUsize::new(1), Instant::now());
+    let next = AtomicUsize::new(1);
+    let begun = Instant::now();
     let outcomes = in_parallel(&cases, AT_ONCE, |case| {
         let number = next.fetch_add(1, Ordering::Relaxed);
         let dir = folder.path().join(number.to_string());
@@ -73,7 +74,8 @@ pub fn compare(ours: &Path, go: &GoEtcd, part: &str) -> Result<()> {
     match gone.filter(|_| part.is_empty()) {
         Some(known) => bail!("this difference is gone: {known}"),
         None => {
-            let (count, took) = (cases.len(), begun.elapsed());
+            let count = cases.len();
+            let took = begun.elapsed();
             println!("{count} configurations have the same effect, after {took:?}");
             Ok(())
         }
@@ -84,7 +86,8 @@ pub fn compare(ours: &Path, go: &GoEtcd, part: &str) -> Result<()> {
 fn run(case: &Case, dir: &Path, go: &Path, ours: &Path) -> Result<Vec<&'static Known>> {
     let ports = free_ports(3)?;
     let begin = |program: &Path, name: &str| start::start(case, program, &dir.join(name), &ports);
-    let (theirs, own) = (begin(go, "go")?, begin(ours, "ours")?);
+    let theirs = begin(go, "go")?;
+    let own = begin(ours, "ours")?;
     let mut known = Vec::new();
     for (what, theirs, own) in differences(&theirs, &own) {
         match known::find(&case.name, &what) {
@@ -109,7 +112,8 @@ fn differences(theirs: &Started, own: &Started) -> Vec<(String, String, String)>
         return Vec::new();
     }
     let fields = theirs.settings.iter().map(|(name, value)| {
-        let (value, own) = (value.to_string(), own.settings.get(name));
+        let value = value.to_string();
+        let own = own.settings.get(name);
         (
             name.clone(),
             value,

@@ -31,7 +31,8 @@ pub const PASSWORDS: [&str; 3] = ["x", "y", ""];
 
 /// A random call of the Auth service. It adds and grants more often than it removes, so that users have permissions.
 pub fn call(random: &mut SmallRng) -> Call {
-    let (name, role) = (user(random).into(), role(random).into());
+    let name = user(random).into();
+    let role = role(random).into();
     match random.random_range(0..40) {
         0 => AuthEnableRequest {}.into(),
         1 => AuthDisableRequest {}.into(),
@@ -55,7 +56,8 @@ pub fn call(random: &mut SmallRng) -> Call {
             grant_permission(random, role).into()
         }
         _ => {
-            let (key, range_end) = (key(random), range_end(random));
+            let key = key(random);
+            let range_end = range_end(random);
             AuthRoleRevokePermissionRequest {
                 role,
                 key,
@@ -88,10 +90,12 @@ pub fn first_calls(random: &mut SmallRng) -> Vec<Call> {
     calls.push(AuthUserDeleteRequest { name: ROOT.into() }.into());
     for name in ALL {
         calls.push(user_add(random, name).into());
-        let (user, role) = (name.into(), role(random).into());
+        let user = name.into();
+        let role = role(random).into();
         calls.push(AuthUserGrantRoleRequest { user, role }.into());
     }
-    let (user, role) = (ROOT.into(), ROOT.into());
+    let user = ROOT.into();
+    let role = ROOT.into();
     calls.push(AuthUserGrantRoleRequest { user, role }.into());
     calls
 }
@@ -147,7 +151,8 @@ fn user_add(random: &mut SmallRng, name: &'static str) -> AuthUserAddRequest {
 
 /// Changes a password. Root never gets the empty one, because a user with an empty password cannot log in.
 fn change_password(random: &mut SmallRng) -> AuthUserChangePasswordRequest {
-    let (name, mut password) = (user(random), password(random));
+    let name = user(random);
+    let mut password = password(random);
     if name == ROOT && password.is_empty() {
         password = PASSWORDS[0];
     }

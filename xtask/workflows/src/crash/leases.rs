@@ -51,7 +51,8 @@ impl Leases {
         let of_product = of_product(endpoints, 0)?.lease(PRODUCT_S).await;
         let of_product = of_product.context("node-client gets no lease")?;
         let clients = clients(endpoints)?;
-        let (mut keepers, mut abandoning) = (Workers::default(), Workers::default());
+        let mut keepers = Workers::default();
+        let mut abandoning = Workers::default();
         for id in 1..=KEPT {
             keepers.spawn(keep(clients.clone(), id, keepers.stop()));
         }

@@ -57,7 +57,9 @@ pub struct LockAnswers {
 impl LockAnswers {
     /// Prints the number of holders. Too few are an error, because they prove nothing.
     pub fn check(&self) -> Result<()> {
-        let (locked, counted, outlived) = (self.locked.len(), self.counted.len(), self.outlived);
+        let locked = self.locked.len();
+        let counted = self.counted.len();
+        let outlived = self.outlived;
         println!(
             "a lock had {locked} holders in turn, who counted to {counted}; {outlived} abandoned their lease, {} used node-client",
             self.by_product

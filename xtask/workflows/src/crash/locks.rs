@@ -62,7 +62,8 @@ impl Locks {
             workers.spawn(compete(clients(endpoints)?, id, workers.stop()).map(Ok));
         }
         for first in 0..PRODUCT_CLIENTS {
-            let (client, members) = (of_product(endpoints, first)?, clients(endpoints)?);
+            let client = of_product(endpoints, first)?;
+            let members = clients(endpoints)?;
             workers.spawn(compete_by_product(client, members, workers.stop()).map(Ok));
         }
         Ok(Locks(workers))
@@ -89,7 +90,8 @@ async fn compete(clients: Vec<Client>, id: i64, stop: CancellationToken) -> Lock
         if stop.is_cancelled() {
             break;
         }
-        let (first, lease) = ((id + turn) as usize, FIRST_LEASE + id * LEASES + turn);
+        let first = (id + turn) as usize;
+        let lease = FIRST_LEASE + id * LEASES + turn;
         anywhere(&clients, first, |client| grant(client, lease, LEASE_S)).await;
         let client = &clients[first % clients.len()];
         let held = tokio::select! {

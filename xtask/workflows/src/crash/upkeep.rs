@@ -76,7 +76,8 @@ impl Upkeep {
 }
 
 async fn work(clients: Vec<Client>, saved: PathBuf, stop: CancellationToken) -> Result<Done> {
-    let (mut done, mut compacted) = (Done::default(), FIRST_CHANGE);
+    let mut done = Done::default();
+    let mut compacted = FIRST_CHANGE;
     for client in clients.iter().cycle() {
         if stop.is_cancelled() {
             break;

@@ -147,7 +147,8 @@ async fn watch_by_product(
     last: Arc<AtomicI64>,
     behind: Behind,
 ) -> Result<(EventSummary, usize)> {
-    let (mut behind, mut seen) = (Some(behind), NOTHING);
+    let mut behind = Some(behind);
+    let mut seen = NOTHING;
     let mut watch = node_client::Watch::new(&client, request::watch("", "\0", FIRST_CHANGE));
     while seen.revision < last.load(Ordering::Relaxed) {
         let noted = match timeout(SILENCE_MAX, watch.next()).await {

@@ -101,10 +101,8 @@ pub fn image(
     fs::create_dir_all(&blobs).with_context(cannot)?;
     // Moves a file to the blobs, whose names are their checksums.
     let blob = |file: &Path, kind: &str| {
-        let (sum, size) = (
-            checksum(file)?,
-            fs::metadata(file).with_context(cannot)?.len(),
-        );
+        let sum = checksum(file)?;
+        let size = fs::metadata(file).with_context(cannot)?.len();
         fs::rename(file, blobs.join(&sum)).with_context(cannot)?;
         let kind = format!("application/vnd.oci.image.{kind}");
         anyhow::Ok(json!({"mediaType": kind, "digest": format!("sha256:{sum}"), "size": size}))

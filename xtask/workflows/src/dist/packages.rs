@@ -106,7 +106,8 @@ fn renamed(program: &str, text: String) -> String {
     if program != "etcd" {
         return text;
     }
-    let (version, kept) = (format!("node-bin-{VERSION}"), "\0");
+    let version = format!("node-bin-{VERSION}");
+    let kept = "\0";
     let text = text.replace(&version, kept).replace("node-bin", "etcd");
     text.replace("node\\-bin", "etcd").replace(kept, &version)
 }

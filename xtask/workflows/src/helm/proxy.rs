@@ -52,7 +52,8 @@ impl Proxy {
 
 fn manifest(service: &str, image: &str, credentials: Option<&Credentials>) -> Value {
     let mut command = format!("etcd grpc-proxy start --listen-addr=0.0.0.0:{PORT}");
-    let (mut volumes, mut mounts) = (Vec::new(), Vec::new());
+    let mut volumes = Vec::new();
+    let mut mounts = Vec::new();
     if let Some(credentials) = credentials {
         command += &format!(" --endpoints=https://{service}:2379");
         command += " --cacert=/tls/ca.crt --cert=/tls/tls.crt --key=/tls/tls.key";

@@ -216,7 +216,8 @@ fn lose_volume(release: &Release, workload: &mut Workload, pod: &str) -> Result<
             .filter(|other| other.name != pod)
             .collect())
     };
-    let (before, old_members) = (other_pods()?, release.membership(pod)?.names);
+    let before = other_pods()?;
+    let old_members = release.membership(pod)?.names;
     release.report(format!("deleting the volume of {pod}"));
     release.delete_volumes(&[pod.into()])?;
     let mut new_members = workload.verify(release)?.membership.names;

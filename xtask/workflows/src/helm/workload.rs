@@ -54,7 +54,8 @@ impl Workload {
     /// Waits until the release has converged and accepts writes. Then checks every member's cluster ID and data.
     pub fn verify(&mut self, release: &Release) -> Result<Verified> {
         let membership = release.wait(|| converged(release))?;
-        let (now, id) = (Instant::now(), membership.cluster_id);
+        let now = Instant::now();
+        let id = membership.cluster_id;
         let original = *self.cluster_id.get_or_insert(id);
         ensure!(
             id == original,

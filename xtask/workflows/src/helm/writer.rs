@@ -74,9 +74,11 @@ impl Writer {
 impl Journal {
     fn longest_pause(&self, start: Instant, end: Instant) -> Duration {
         let times = self.acknowledged.iter().map(|(_, time)| *time);
-        let (mut previous, mut longest) = (start, Duration::ZERO);
+        let mut previous = start;
+        let mut longest = Duration::ZERO;
         for time in times.filter(|time| *time > start).chain([end]) {
-            (previous, longest) = (time, longest.max(time - previous));
+            longest = longest.max(time - previous);
+            previous = time;
         }
         longest
     }

@@ -92,7 +92,8 @@ fn exchanged(
         saver.save(&endpoint, file)?;
         for restorer in kinds {
             restored(kinds, restorer, file, saved).with_context(|| {
-                let (saver, restorer) = (saver.name, restorer.name);
+                let saver = saver.name;
+                let restorer = restorer.name;
                 format!("saved by {saver}, restored by {restorer}")
             })?;
         }
@@ -183,7 +184,8 @@ fn told_alike(kinds: &[Kind<'_>; 2], file: &Path) -> Result<()> {
                 fs::copy(file, &copy).context("cannot copy it")?;
                 kind.tell(words, &copy)
             };
-            let (ours, theirs) = (tell(&kinds[0])?, tell(&kinds[1])?);
+            let ours = tell(&kinds[0])?;
+            let theirs = tell(&kinds[1])?;
             if ours != theirs {
                 bail!("{words:?} prints\n{ours}and Go's\n{theirs}");
             }

@@ -56,7 +56,8 @@ pub fn secured(server: &Path, go: &GoEtcd) -> Result<()> {
         workspace::create_dir(&path)?;
         Authority::new(&path)
     };
-    let (authority, stranger) = (authority("ours")?, authority("stranger")?);
+    let stranger = authority("stranger")?;
+    let authority = authority("ours")?;
     let mut cluster = mixed_cluster(server, go, FLAGS)?;
     let mut files = Vec::new();
     for member in &mut cluster.members {
@@ -182,7 +183,8 @@ fn rotated(
     stranger: &Authority,
 ) -> Result<()> {
     let pid = cluster.members[ROTATED].process()?.child.id();
-    let (reloads_before, refusals_before) = (reloads(cluster)?, refusals(cluster));
+    let reloads_before = reloads(cluster)?;
+    let refusals_before = refusals(cluster);
     authority.renew(files)?;
     sleep(UNSEEN_MAX);
     restarted(cluster, GO)?;

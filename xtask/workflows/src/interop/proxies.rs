@@ -36,7 +36,8 @@ pub fn proxies(server: &Path, go: &GoEtcd) -> Result<()> {
                 if keeps_alive { "with" } else { "without" }
             );
             println!("-- {title}");
-            let (mut cluster, dir) = (mixed_cluster(server, go, FLAGS)?, crate::tempdir()?);
+            let mut cluster = mixed_cluster(server, go, FLAGS)?;
+            let dir = crate::tempdir()?;
             let routes = advertise_proxy(&mut cluster)?;
             let _proxy = Process::start(&mut proxy(dir.path(), &routes, keeps_alive)?)?;
             cluster.run(leaders_and_snapshots).context(title)?;
@@ -46,7 +47,8 @@ pub fn proxies(server: &Path, go: &GoEtcd) -> Result<()> {
 }
 
 fn advertise_proxy(cluster: &mut Cluster) -> Result<Vec<(String, String)>> {
-    let (ports, mut routes) = (free_ports(cluster.members.len())?, Vec::new());
+    let ports = free_ports(cluster.members.len())?;
+    let mut routes = Vec::new();
     for (member, port) in cluster.members.iter_mut().zip(ports) {
         let front = format!("127.0.0.1:{port}");
         let own = std::mem::replace(&mut member.peer_url, format!("http://{front}"));

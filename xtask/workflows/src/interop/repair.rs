@@ -63,7 +63,8 @@ pub(super) fn repair(server: &Path, go: &GoEtcd) -> Result<()> {
         cluster.members[0].kill();
         for (name, may_lose, damage) in DAMAGES {
             let dir = crate::tempdir()?;
-            let (copy, saved) = (dir.path().join("data"), dir.path().join("saved.db"));
+            let copy = dir.path().join("data");
+            let saved = dir.path().join("saved.db");
             let source = &cluster.members[0].data_dir;
             workspace::run(workspace::command("cp -r").arg(source).arg(&copy))?;
             damage(&copy.join("member")).with_context(|| name.to_owned())?;
@@ -92,7 +93,8 @@ fn fill(endpoint: &str) -> Result<BTreeMap<i64, HashKv>> {
     block_on(async {
         let client = Client::lazy(endpoint)?;
         client.put("long", [b'x'; 30_000]).await?;
-        let (ttl, id) = (100_000, 7);
+        let ttl = 100_000;
+        let id = 7;
         client.call(LeaseGrantRequest { ttl, id }).await?;
         client.call(request::physical_compaction(250)).await?;
         let mut hashes = BTreeMap::from([(502, client.hash_kv(502).await?)]);

@@ -21,7 +21,8 @@ pub fn sockets(server: &Path, go: &GoEtcd) -> Result<()> {
         member.peer_url = member
             .peer_url
             .replace("http://127.0.0.1", "unix://localhost");
-        let (url, socket) = (&member.client_url, socket(&member.name));
+        let url = &member.client_url;
+        let socket = socket(&member.name);
         let listen = format!("--listen-client-urls={url},unix://{socket}");
         member.extra.push(listen);
     }

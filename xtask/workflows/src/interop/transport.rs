@@ -97,7 +97,8 @@ async fn exchange(
     secure: bool,
     dir: &Path,
 ) -> Result<()> {
-    let (our_dir, go_dir) = (dir.join("ours"), dir.join("go"));
+    let our_dir = dir.join("ours");
+    let go_dir = dir.join("go");
     for dir in [&our_dir, &go_dir] {
         workspace::create_dir(dir)?;
     }

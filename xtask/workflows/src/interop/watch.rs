@@ -41,7 +41,8 @@ pub(super) fn compare(server: &Path, go: &GoEtcd) -> Result<()> {
             responses.collect::<Result<Vec<_>>>()
         })
     };
-    let (theirs, own) = (all_of(&go.etcd)?, all_of(server)?);
+    let theirs = all_of(&go.etcd)?;
+    let own = all_of(server)?;
     let mut differing = 0;
     for ((case, theirs), own) in CASES.iter().zip(theirs).zip(own) {
         if own == theirs {

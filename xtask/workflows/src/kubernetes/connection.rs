@@ -39,7 +39,8 @@ impl Connection {
             ..TlsSettings::default()
         };
         let tls = Tls::load(settings, &SharedRecorder::default()).context(PEER)?;
-        let (connector, parsed) = (TlsConnector::new(tls), PeerUrl::parse(url).context(PEER)?);
+        let connector = TlsConnector::new(tls);
+        let parsed = PeerUrl::parse(url).context(PEER)?;
         let io = connector.connect(&parsed, DEADLINE).await.context(PEER)?;
         let opened = http2::handshake(TokioExecutor::new(), TokioIo::new(io)).await;
         let (sender, connection) = opened.context(PEER)?;

@@ -228,10 +228,8 @@ fn elections(stage: &mut Stage) -> Result<()> {
 
 fn starved_leader(stage: &mut Stage) -> Result<()> {
     let member = &stage.cluster.members[LAST];
-    let (id, [open, most]) = (
-        member.process()?.child.id(),
-        ["process_open_fds", "process_max_fds"].map(|name| member.metric(name)),
-    );
+    let id = member.process()?.child.id();
+    let [open, most] = ["process_open_fds", "process_max_fds"].map(|name| member.metric(name));
     let (open, most) = open
         .zip(most)
         .context("the member does not show its files")?;
@@ -255,7 +253,8 @@ fn wrong_ways(stage: &mut Stage) -> Result<()> {
     let own = authority.issue("member")?;
     authority.age(&own, 2)?;
     let other = Certificates::new(&workspace::folder("monitoring/other")?)?;
-    let (ports, member) = (free_ports(2)?, &mut stage.cluster.members[LAST]);
+    let ports = free_ports(2)?;
+    let member = &mut stage.cluster.members[LAST];
     let secure = member
         .secure_url
         .insert(format!("https://127.0.0.1:{}", ports[0]))
@@ -388,7 +387,8 @@ fn full_queue(stage: &mut Stage) -> Result<()> {
 
 /// The alert wants more than 100 MiB in use, and more than that free.
 fn free_space(stage: &mut Stage) -> Result<()> {
-    let (client, value) = (Client::lazy(&stage.first)?, vec![b'v'; MEGABYTE]);
+    let client = Client::lazy(&stage.first)?;
+    let value = vec![b'v'; MEGABYTE];
     // The keys that stay are written last, so that the file cannot just shrink.
     for number in (0..130).map(|_| 0).chain(0..110) {
         eventually(DEADLINE, || {

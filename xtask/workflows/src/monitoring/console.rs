@@ -43,10 +43,8 @@ fn mixed(server: &Path, browser: &Browser) -> Result<()> {
     let Some(go) = workspace::or_skip(GoEtcd::obtain(COMPARED))? else {
         return Ok(());
     };
-    let (mut cluster, mut relays) = (
-        Cluster::new(&[server, server, &go.etcd], &[])?,
-        Relays::default(),
-    );
+    let mut cluster = Cluster::new(&[server, server, &go.etcd], &[])?;
+    let mut relays = Relays::default();
     let ports = free_ports(2 * cluster.members.len())?;
     let (listening, dialled) = ports.split_at(cluster.members.len());
     for (member, (port, through)) in cluster
@@ -141,10 +139,8 @@ pub fn screenshot(server: &Path) -> Result<()> {
             &slow.log.with_extension("syncs"),
         )?;
         sleep(STORY[1]);
-        let (url, file) = (
-            &cluster.members[0].client_url,
-            workspace::root().join(SCREENSHOT),
-        );
+        let url = &cluster.members[0].client_url;
+        let file = workspace::root().join(SCREENSHOT);
         browser.picture(url, &file, &[["#findings", "n2 has a slow disk"]])
     })
 }
@@ -162,10 +158,8 @@ pub fn idle(server: &Path) -> Result<()> {
             sleep(IDLE[0]);
             let begun = more(cpu_seconds)?;
             sleep(IDLE[1]);
-            let (cores, bytes) = (
-                (more(cpu_seconds)? - begun) / IDLE[1].as_secs_f64(),
-                more(own_bytes)?,
-            );
+            let cores = (more(cpu_seconds)? - begun) / IDLE[1].as_secs_f64();
+            let bytes = more(own_bytes)?;
             println!(
                 "the console adds {:.2} % of a core and {:.2} MB to an idle member",
                 cores * 100.0,

@@ -328,7 +328,8 @@ fn unstarted(operator: &mut Operator<'_, '_>) -> Result<()> {
 }
 
 fn quota(operator: &mut Operator<'_, '_>) -> Result<()> {
-    let (client, value) = (operator.deployment.client(LEADER)?, vec![b'v'; 500_000]);
+    let client = operator.deployment.client(LEADER)?;
+    let value = vec![b'v'; 500_000];
     eventually(DEADLINE, || match block_on(client.put("large", &value)) {
         Err(why) if format!("{why:#}").contains("space exceeded") => Ok(()),
         Err(why) => bail!("a put fails for another reason: {why:#}"),

@@ -51,7 +51,8 @@ pub struct Installation {
 impl Installation {
     /// Gets the programs, and writes the rules.
     pub fn obtain() -> Result<Installation> {
-        let (dir, programs) = (workspace::folder("monitoring")?, debian::prometheus()?);
+        let dir = workspace::folder("monitoring")?;
+        let programs = debian::prometheus()?;
         let module = workspace::output_of(&mut go_etcd::go(
             MIXIN_MODULE,
             "mod download -json go.etcd.io/etcd/v3",

@@ -9,9 +9,11 @@ use crate::{client::Client, workers::Workers};
 
 /// Starts clients that each put values of this size to a key of their own, with a pause after each, until they are dropped.
 pub fn start(endpoint: &str, clients: usize, bytes: usize, pause_ms: u64) -> Result<Workers<()>> {
-    let (client, mut workers) = (Client::lazy(endpoint)?, Workers::default());
+    let client = Client::lazy(endpoint)?;
+    let mut workers = Workers::default();
     for number in 0..clients {
-        let (client, value) = (client.clone(), vec![b'v'; bytes]);
+        let client = client.clone();
+        let value = vec![b'v'; bytes];
         workers.spawn(async move {
             loop {
                 let _ = client.put(format!("load/{number}"), &value).await;

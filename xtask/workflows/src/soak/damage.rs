@@ -43,12 +43,12 @@ impl Damage {
     }
 
     fn try_on(self, cluster: &mut Cluster, at: usize) -> Result<()> {
-        let (clients, other) = (clients(&cluster.endpoints())?, (at + 1) % 3);
-        let (dir, url) = (
-            cluster.members[at].data_dir.clone(),
-            cluster.members[at].peer_url.clone(),
-        );
-        let (database, copy) = (dir.join("member/snap/db"), dir.with_extension("copy"));
+        let clients = clients(&cluster.endpoints())?;
+        let other = (at + 1) % 3;
+        let dir = cluster.members[at].data_dir.clone();
+        let url = cluster.members[at].peer_url.clone();
+        let database = dir.join("member/snap/db");
+        let copy = dir.with_extension("copy");
         let old = eventually(HEALED_DEADLINE, || member_id(&clients[other], &url))?;
         let mut revision = 0;
         match self {
@@ -106,7 +106,8 @@ impl Damage {
         if revision > 0 || self == Damage::OldCopy {
             self.needs_a_person(cluster, &clients[other], at)?;
         }
-        let (begun, gone) = (Instant::now(), old.filter(|_| self != Damage::Kill));
+        let begun = Instant::now();
+        let gone = old.filter(|_| self != Damage::Kill);
         eventually(HEALED_DEADLINE, || is_whole(&clients, other, gone))
             .map_err(|error| anyhow!("{error:#}\n{}", cluster.members[at].log_tail()))?;
         cluster.wait_healthy()?;
@@ -189,7 +190,8 @@ fn last_file(dir: &Path, ending: &str) -> io::Result<PathBuf> {
 fn zero_bucket_lists(database: &Path) -> io::Result<()> {
     /// The place of that page's number in a meta page.
     const ROOT_AT: u64 = 32;
-    let (file, mut root) = (open(database)?, [0; 8]);
+    let file = open(database)?;
+    let mut root = [0; 8];
     for meta in 0..2 {
         file.read_exact_at(&mut root, meta * PAGE + ROOT_AT)?;
         file.write_all_at(&[0; PAGE as usize], u64::from_le_bytes(root) * PAGE)?;

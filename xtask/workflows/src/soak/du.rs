@@ -36,13 +36,15 @@ pub(super) fn du(server: &Path, api_server: &Path, dir: &Path) -> Result<()> {
     for program in [server].into_iter().chain(etcd.as_deref()) {
         Cluster::new(&[program], &[])?.run(|cluster| {
             let member = &cluster.members[0];
-            let (url, file) = (&member.client_url, member.data_dir.with_extension("db"));
+            let url = &member.client_url;
+            let file = member.data_dir.with_extension("db");
             let flags = [
                 format!("--etcd-servers={url}"),
                 "--etcd-compaction-interval=0".into(),
             ];
             fill(&ApiServer::start(api_server, dir, &flags)?)?;
-            let (client, file) = (Client::lazy(url)?, &*file.to_string_lossy());
+            let client = Client::lazy(url)?;
+            let file = &*file.to_string_lossy();
             match json_of(
                 server,
                 &["etcdctl", "du", "--limit=1000", "--endpoints", url],

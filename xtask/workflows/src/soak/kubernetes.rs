@@ -125,7 +125,8 @@ fn heals(server: &Path, program: &Path, dir: &Path) -> Result<()> {
         etcdctl.args(words.split(' '));
         eventually(DEADLINE, || workspace::output_of(&mut etcdctl))
     };
-    let (mut listed, later) = (Vec::new(), cluster.members.split_off(1));
+    let mut listed = Vec::new();
+    let later = cluster.members.split_off(1);
     let mut name_those_before = |member: &mut Member| {
         listed.push(format!("{}={}", member.name, member.peer_url));
         (member.extra).push(format!("--initial-cluster={}", listed.join(",")));
@@ -133,7 +134,8 @@ fn heals(server: &Path, program: &Path, dir: &Path) -> Result<()> {
     name_those_before(&mut cluster.members[0]);
     cluster.run(|cluster| {
         for mut member in later {
-            let (name, url) = (&member.name, &member.peer_url);
+            let name = &member.name;
+            let url = &member.peer_url;
             let added = etcdctl(&format!("member add {name} --learner --peer-urls={url}"))?;
             let id = added.split_whitespace().nth(1).unwrap_or_default();
             name_those_before(&mut member);

@@ -55,7 +55,8 @@ impl Load {
 /// Overwrites its keys in turn. Each put returns the record before it, which must not be older than the last acknowledged
 /// one. After the stop, one more round checks the last writes.
 async fn write(client: Client, writer: usize, stop: CancellationToken) -> Result<Duration> {
-    let (mut acknowledged, mut longest) = ([0; KEYS], Duration::ZERO);
+    let mut acknowledged = [0; KEYS];
+    let mut longest = Duration::ZERO;
     loop {
         let is_last = stop.is_cancelled();
         for (key, acknowledged) in acknowledged.iter_mut().enumerate() {
@@ -89,7 +90,8 @@ async fn write(client: Client, writer: usize, stop: CancellationToken) -> Result
 async fn watch(client: Client, stop: CancellationToken) -> Result<Duration> {
     let (key, range_end) = node_client::keys::prefix(b"");
     let request = request::watch(key, range_end, 0);
-    let (mut watch, mut last) = (Watch::new(&client, request), None);
+    let mut watch = Watch::new(&client, request);
+    let mut last = None;
     while let Some(response) = stop.run_until_cancelled(watch.next()).await {
         let events = match response {
             Ok(response) if response.canceled => {

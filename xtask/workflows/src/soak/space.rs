@@ -108,11 +108,10 @@ fn kill_at(cluster: &mut Cluster, step: &str) -> Result<()> {
 
 /// Overwrites 10 MB until this many times the quota is written. No put may be refused.
 fn history(cluster: &mut Cluster, quotas: usize) -> Result<()> {
-    let (client, value) = (
-        Client::lazy(&cluster.members[1].client_url)?,
-        vec![b'v'; VALUE_BYTES],
-    );
-    let (per_quota, mut was_killed) = (QUOTA_BYTES / VALUE_BYTES, false);
+    let client = Client::lazy(&cluster.members[1].client_url)?;
+    let value = vec![b'v'; VALUE_BYTES];
+    let per_quota = QUOTA_BYTES / VALUE_BYTES;
+    let mut was_killed = false;
     for count in 1..=quotas * per_quota {
         let begun = Instant::now();
         block_on(client.put(format!("key{}", count % 100), &value))?;
@@ -133,13 +132,15 @@ fn history(cluster: &mut Cluster, quotas: usize) -> Result<()> {
 fn free(client: &Client, key: &'static str) -> Result<()> {
     let deletion = request::delete(key, "/reports0");
     block_on(client.call(deletion))?;
-    let (revision, physical) = (block_on(client.revision())?, false);
+    let revision = block_on(client.revision())?;
+    let physical = false;
     Ok(block_on(client.call(CompactionRequest { revision, physical })).map(drop)?)
 }
 
 /// Live data fills the quota. After its deletion, our alarms end. Those of Go's members need a person.
 fn live_data(cluster: &mut Cluster) -> Result<()> {
-    let (clients, value) = (clients(&cluster.endpoints())?, vec![b'v'; VALUE_BYTES]);
+    let clients = clients(&cluster.endpoints())?;
+    let value = vec![b'v'; VALUE_BYTES];
     let refused =
         (0..).find_map(|key| block_on(clients[0].put(format!("/reports/{key}"), &value)).err());
     let refused = refused.map(|error| format!("{error:#}"));
@@ -195,14 +196,16 @@ fn live_data(cluster: &mut Cluster) -> Result<()> {
 
 /// Nine tenths of a file near the quota are deleted. All members shrink at once, beside steady puts.
 fn shrinks_beside_puts(cluster: &mut Cluster) -> Result<()> {
-    let (clients, value) = (clients(&cluster.endpoints())?, vec![b'v'; VALUE_BYTES]);
+    let clients = clients(&cluster.endpoints())?;
+    let value = vec![b'v'; VALUE_BYTES];
     // The keys that stay are spread over the file.
     for key in 0..2200 {
         block_on(clients[1].put(format!("/reports/{}/{key}", key % 10), &value))?;
     }
     settled(&clients)?;
     let terms = || -> Result<u64> { Ok(block_on(clients[1].call(StatusRequest {}))?.raft_term) };
-    let (term, begun) = (terms()?, Instant::now());
+    let term = terms()?;
+    let begun = Instant::now();
     let before = slow_put(&clients[1], || Ok(begun.elapsed() > Duration::from_secs(5)))?;
     free(&clients[1], "/reports/1")?;
     let begun = Instant::now();
@@ -212,7 +215,8 @@ fn shrinks_beside_puts(cluster: &mut Cluster) -> Result<()> {
         }
         clients.iter().try_fold(true, |are_small, client| {
             let status = block_on(client.call(StatusRequest {}))?;
-            let (size, used) = (status.db_size as usize, status.db_size_in_use as usize);
+            let size = status.db_size as usize;
+            let used = status.db_size_in_use as usize;
             Ok(are_small && used < QUOTA_BYTES / 4 && size * 10 < used * 13)
         })
     })?;

@@ -51,7 +51,8 @@ const RESOURCES: [(&str, &str, usize); 10] = [
 type Objects = BTreeMap<String, Value>;
 
 pub(super) fn undelete(server: &Path, program: &Path, dir: &Path) -> Result<()> {
-    let (begun, files) = (Instant::now(), tempfile::tempdir_in(dir)?);
+    let begun = Instant::now();
+    let files = tempfile::tempdir_in(dir)?;
     let bucket = files.path().join("bucket");
     workspace::create_dir(&bucket)?;
     let backup = format!("file://{}", bucket.display());

@@ -73,7 +73,8 @@ impl TestBinary {
 
     /// Runs the tests that match a pattern, and returns their output, which is also kept in [`Self::log`].
     pub fn run(&self, name: &str, pattern: &str, deadline: Duration) -> Result<String> {
-        let (dir, log) = (self.dir.join(name), self.log(name));
+        let dir = self.dir.join(name);
+        let log = self.log(name);
         // A socket's path must be short, and the target directory may be deep.
         let data = crate::tempdir()?;
         workspace::create_dir(&dir)?;

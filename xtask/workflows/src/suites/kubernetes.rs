@@ -74,7 +74,8 @@ pub fn kubernetes(
     let mut unused = Vec::new();
     for (name, binary, results) in &all {
         let starts = starts_per_test(binary, results, &server)?;
-        let (tests, total) = (starts.len(), starts.iter().sum::<usize>());
+        let tests = starts.len();
+        let total = starts.iter().sum::<usize>();
         println!(
             "{name}: {tests} passing tests started {} {total} times",
             built.display()

@@ -117,7 +117,9 @@ impl Changes {
 
     /// Checks an answer. `before` is the highest revision that any client knew when the request was sent.
     fn explain(&self, request: &Value, before: i64) -> Result<()> {
-        let (input, output, now) = (&request["Input"], &request["Output"], revision(request));
+        let input = &request["Input"];
+        let output = &request["Output"];
+        let now = revision(request);
         match text(&input["Type"]) {
             "range" => {
                 let wanted = number(&input["Range"]["Revision"]);
@@ -177,7 +179,8 @@ impl Changes {
     }
 
     fn explain_range(&self, range: &Value, answer: &Value, at: i64) -> Result<()> {
-        let (start, end) = (text(&range["Start"]), text(&range["End"]));
+        let start = text(&range["Start"]);
+        let end = text(&range["End"]);
         let end = match end {
             "" => Included(start),
             "\0" => Unbounded,

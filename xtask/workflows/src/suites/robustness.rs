@@ -100,7 +100,8 @@ pub fn robustness(
     let mut all = Vec::new();
     let rounds = rounds.unwrap_or(ROUNDS);
     for round in 1..=rounds {
-        let (begun, first) = (Instant::now(), all.len());
+        let begun = Instant::now();
+        let first = all.len();
         for test in TESTS {
             let pattern = match &filter {
                 Some(filter) if !test.contains(filter) => format!("^{test}$/{filter}"),
@@ -141,10 +142,8 @@ pub fn robustness(
     print_table(&all, |scenario| scenario.fault.as_ref(), "fault");
     let mixed = all.iter().filter(|scenario| scenario.is_mixed).count();
     println!("\n{mixed} of {} with servers of etcd {before}", all.len());
-    let (passed, failed) = (
-        count(&all, ScenarioResult::Passed),
-        count(&all, ScenarioResult::Failed),
-    );
+    let passed = count(&all, ScenarioResult::Passed);
+    let failed = count(&all, ScenarioResult::Failed);
     match conclusion(&all) {
         _ if all.is_empty() => bail!("no scenario has such a name"),
         Conclusion::Passed => {

@@ -89,11 +89,14 @@ pub fn run(binary: &TestBinary, suite: &str, filter: &str, sample: Option<u64>) 
 /// Prints a table with one row per suite, and fails if any test failed. `dir` is where the logs are.
 pub fn conclude(suites: &[(&str, Results)], dir: &Path) -> Result<()> {
     println!("\n          passed  at second try  failed  skipped  not applicable");
-    let (mut passes, mut failures) = (0, 0);
+    let mut passes = 0;
+    let mut failures = 0;
     for (suite, results) in suites {
         let count = |wanted| results.values().filter(|result| **result == wanted).count();
-        let (passed, failed) = (count(TestResult::Passed), count(TestResult::Failed));
-        let (skipped, others) = (count(TestResult::Skipped), count(TestResult::NotApplicable));
+        let passed = count(TestResult::Passed);
+        let failed = count(TestResult::Failed);
+        let skipped = count(TestResult::Skipped);
+        let others = count(TestResult::NotApplicable);
         let late = count(TestResult::PassedAtSecondTry);
         println!("{suite:<8}{passed:>8}{late:>15}{failed:>8}{skipped:>9}{others:>16}");
         passes += passed + late;

@@ -57,7 +57,8 @@ fn run(index: &Index, step: &Step, main: i64) {
             }
         }
         Step::Delete(first, keys) => {
-            let (first, end) = (long_key(first), long_key(first + keys));
+            let end = long_key(first + keys);
+            let first = long_key(first);
             let interval = KeyInterval::Between(&first, &end);
             index.delete(interval, Revision::new(main, 0), |_, _, _| {});
         }
@@ -86,7 +87,8 @@ proptest! {
             for &(from, to, back, sub) in reads {
                 // With a sub revision, the read is in the middle of a transaction.
                 let end = Revision::new((main - back).max(index.floor()) + 1, sub);
-                let (from, to) = (long_key(from), long_key(to));
+                let from = long_key(from);
+                let to = long_key(to);
                 for interval in [KeyInterval::Between(&from, &to), KeyInterval::From(&from), KeyInterval::One(&to)] {
                     let mut scanned = 0;
                     index.scan_heads(interval, end, |_, _| {

@@ -88,10 +88,8 @@ impl<const N: usize> InlineName<N> {
 impl<const N: usize> PartialEq for InlineName<N> {
     #[inline]
     fn eq(&self, other: &Self) -> bool {
-        let (own, others) = (
-            self.bytes.as_chunks::<16>().0,
-            other.bytes.as_chunks::<16>().0,
-        );
+        let own = self.bytes.as_chunks::<16>().0;
+        let others = other.bytes.as_chunks::<16>().0;
         let mut used = (0..N / 16).take_while(|at| at * 16 < usize::from(self.len));
         self.len == other.len && used.all(|at| own[at] == others[at])
     }

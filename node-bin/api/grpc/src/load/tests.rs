@@ -49,15 +49,18 @@ proptest! {
 
     #[test]
     fn counts_are_within_the_reported_error(seed: u64, slots in 1..8_u32, skipped in 0..3_u32) {
-        let (mut random, start) = (SmallRng::seed_from_u64(seed), Instant::now());
-        let (meter, mut requests) = (LoadMeter::new(start), Vec::new());
+        let mut random = SmallRng::seed_from_u64(seed);
+        let start = Instant::now();
+        let meter = LoadMeter::new(start);
+        let mut requests = Vec::new();
         for slot in 0..skipped + slots {
             meter.rotate(start + SLOT * slot);
             // 66 equally heavy keys are close to the worst case for a sealed sketch.
             let [clients, prefixes, weights] = [(); 3].map(|()| [1, 66, 500, 100_000][random.random_range(0..4)]);
             for _ in 0..random.random_range(0..3000) {
                 let mut pick = |count| if random.random_bool(0.02) { 0 } else { random.random_range(0..count) };
-                let (source, weight) = (source(pick(clients), pick(prefixes)), 1 + u64::from(pick(weights)));
+                let source = source(pick(clients), pick(prefixes));
+                let weight = 1 + u64::from(pick(weights));
                 meter.add(&source, request(weight));
                 requests.extend((slot >= skipped).then_some((source, weight)));
             }

@@ -146,7 +146,8 @@ impl Outbox {
         let mut unsent = self.unsent.lock();
         let Unsent { frames, share } = unsent.as_mut().ok_or(ServerError::Canceled)?;
         *share = share.take().or(granted);
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         let appended = loop {
             let Some(length) = responses.peek().map(Encode::encoded_len) else {
                 break Appended::All;

@@ -153,7 +153,8 @@ async fn health_reports_the_first_problem() {
         alarms: alarms.to_vec(),
         ..FakeMember::default()
     };
-    let (full, damaged) = (AlarmType::Nospace, AlarmType::Corrupt);
+    let full = AlarmType::Nospace;
+    let damaged = AlarmType::Corrupt;
     assert_eq!(get(FakeMember::default(), "/health").await, healthy);
     assert_eq!(
         get(alarmed(&[full]), "/health").await,

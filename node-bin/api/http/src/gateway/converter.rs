@@ -156,10 +156,12 @@ mod tests {
         let empty = Response::ResponseRange(RangeResponse::default());
         let nested = Response::ResponseTxn(txn(vec![Some(range.clone()), Some(delete)]));
         let encoded = txn(vec![Some(range), None, Some(empty), Some(nested)]).encode_to_vec();
-        let (message, mut whole) = (method("kv/txn").unwrap().response, Vec::new());
+        let message = method("kv/txn").unwrap().response;
+        let mut whole = Vec::new();
         to_json::write(message, &encoded, &mut whole).unwrap();
         for size in 1..=encoded.len() {
-            let (mut converter, mut json) = (Converter::new(message, encoded.len()), Vec::new());
+            let mut converter = Converter::new(message, encoded.len());
+            let mut json = Vec::new();
             for piece in encoded.chunks(size) {
                 json.extend(converter.convert(piece).unwrap());
                 assert!(converter.rest.len() < VALUE_BYTES_MAX + HEAD_BYTES_MAX);

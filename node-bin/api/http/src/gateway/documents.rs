@@ -133,7 +133,8 @@ mod tests {
         let body = br#" {"a":"}{\"\\"}{}
             {"b":[{"c":"]"},[]]} "#;
         for size in 1..=body.len() {
-            let (mut documents, mut found) = (Documents::new(100), Vec::new());
+            let mut documents = Documents::new(100);
+            let mut found = Vec::new();
             for piece in body.chunks(size) {
                 documents.push(piece);
                 while let Some(document) = documents.next().unwrap() {

@@ -32,7 +32,8 @@ impl Errors {
 
     /// Builds the response for a failed unary RPC.
     pub fn unary(self, error: &ServerError) -> Response<Body> {
-        let (code, message) = (error.code(), error.to_string());
+        let code = error.code();
+        let message = error.to_string();
         let mut json = json!({"code": code as i32, "message": message});
         if self.has_old_fields {
             json["error"] = message.as_str().into();
@@ -58,7 +59,8 @@ impl Errors {
 
     /// Builds the last line of a failed streaming response.
     pub(super) fn line(self, error: &ServerError) -> Vec<u8> {
-        let (code, status) = (error.code() as i32, status(error.code()));
+        let code = error.code() as i32;
+        let status = status(error.code());
         let mut json = json!({"code": code, "message": error.to_string()});
         if self.has_old_fields {
             json["grpc_code"] = code.into();
@@ -99,7 +101,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_member_that_announces_3_5_adds_the_fields_of_that_version() {
-        let (error, text) = (ServerError::NoLeader, "etcdserver: no leader");
+        let error = ServerError::NoLeader;
+        let text = "etcdserver: no leader";
         let unary = async |errors: Errors| {
             let body = errors.unary(&error).into_body().collect().await.unwrap();
             serde_json::from_slice::<Value>(&body.to_bytes()).unwrap()

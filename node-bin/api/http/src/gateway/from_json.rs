@@ -61,7 +61,9 @@ impl Writer {
 
     /// Encodes a nested message whose content is produced by `write`.
     fn nest<E>(&mut self, write: impl FnOnce(&mut Writer) -> Result<(), E>) -> Result<(), E> {
-        let (begin, lengths, place) = (self.bytes.len(), self.lengths, self.nested.len());
+        let begin = self.bytes.len();
+        let lengths = self.lengths;
+        let place = self.nested.len();
         self.nested.push((begin, 0));
         write(self)?;
         let length = self.bytes.len() - begin + self.lengths - lengths;
@@ -267,7 +269,8 @@ impl<'de> Visitor<'de> for Value<'_> {
         if !self.is_list {
             return self.refuse(Unexpected::Seq);
         }
-        let (field, is_list) = (self.field, false);
+        let field = self.field;
+        let is_list = false;
         while (list.next_element_seed(Value {
             field,
             to: &mut *self.to,

@@ -71,7 +71,8 @@ impl Reader {
     /// Reads the message of a single request from a body that may stay open, such as a WebSocket. Returns `None` if the
     /// body is empty.
     pub(super) async fn first(self, body: Body) -> Result<Option<Bytes>> {
-        let (mut body, mut documents) = (body.into_data_stream(), Documents::new(self.json_max()));
+        let mut body = body.into_data_stream();
+        let mut documents = Documents::new(self.json_max());
         let read = timeout(BODY_DEADLINE, self.next(&mut body, &mut documents)).await;
         read.map_err(|_| ServerError::DeadlineExceeded)?
     }
@@ -83,7 +84,8 @@ impl Reader {
         body: Body,
     ) -> Result<(BytesMut, Option<RequestPermit>)> {
         let mut body = body.into_data_stream();
-        let (mut json, mut room) = (BytesMut::new(), None);
+        let mut json = BytesMut::new();
+        let mut room = None;
         let expected = announced.unwrap_or(UNKNOWN_BYTES).min(self.json_max());
         loop {
             if room.is_none() && announced.unwrap_or(json.len()) > UNCOUNTED_BYTES_MAX {

@@ -192,7 +192,8 @@ impl Lines {
             }
         }
         let result = frames::split_first(&mut self.frames).ok_or(to_json::Malformed);
-        let (message, result) = (self.message, result.map_err(internal)?);
+        let message = self.message;
+        let result = result.map_err(internal)?;
         let size = result.len();
         let convert = move || result_line(message, &result).map_err(internal);
         if size <= SMALL_BYTES_MAX {
@@ -252,7 +253,8 @@ mod tests {
     }
 
     async fn frames(response: Response<Body>) -> Vec<String> {
-        let (mut body, mut frames) = (response.into_body(), Vec::new());
+        let mut body = response.into_body();
+        let mut frames = Vec::new();
         while let Some(frame) = body.frame().await {
             let data = frame.unwrap().into_data().unwrap();
             frames.push(String::from_utf8(data.into()).unwrap());
@@ -307,7 +309,8 @@ mod tests {
             cancel_reason,
             ..Default::default()
         });
-        let (offload, account) = (Offload::on_current_runtime(), account());
+        let offload = Offload::on_current_runtime();
+        let account = account();
         let message = method("watch").unwrap().response;
         let reply = replying(responses.into(), Ok(()));
         let resources = (&offload, account.clone());

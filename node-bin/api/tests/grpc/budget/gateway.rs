@@ -42,7 +42,8 @@ async fn a_put_over_http1_waits_for_the_window_but_no_quiet_or_urgent_call() {
 async fn large_requests_of_the_gateway_wait_for_memory() {
     let server = Server::small(NEVER, NEVER).await;
     server.hold_proposals();
-    let (_most, value) = (server.use_most(), value());
+    let _most = server.use_most();
+    let value = value();
     let puts = futures_util::future::join_all((0..20).map(|_| gateway_put(&server, &value)));
     let (responses, ()) = tokio::join!(puts, async {
         server.until_held_back(20).await;

@@ -18,7 +18,8 @@ use crate::rig::{Member, export, until};
 
 /// A history with a base, 40 segments, a second base, and one more segment.
 async fn sent() -> (Arc<StandIn>, Member, Archive, History) {
-    let (service, mut member) = (Arc::<StandIn>::default(), small());
+    let service = Arc::<StandIn>::default();
+    let mut member = small();
     // No base comes by age.
     member.speed = 300;
     start(&mut member, &service, KEYS);

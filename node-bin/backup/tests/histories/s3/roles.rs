@@ -20,10 +20,8 @@ const AS_XML: &str = "<AssumeRoleWithWebIdentityResponse><AssumeRoleWithWebIdent
 fn with_role() -> Arc<StandIn> {
     let service = Arc::<StandIn>::default();
     service.behave(|request| {
-        let (token, signature) = (
-            request.query.get("WebIdentityToken"),
-            request.header("authorization"),
-        );
+        let token = request.query.get("WebIdentityToken");
+        let signature = request.header("authorization");
         let body = match &request.path[..] {
             "/" | "/sts/Tenant-1" if token.is_some_and(|token| token == TOKEN) => AS_XML,
             "/pod" if signature == TOKEN => AS_JSON,
@@ -73,7 +71,8 @@ async fn each_kind_of_role_gives_keys_and_only_its_service_is_asked() {
 
 #[tokio::test]
 async fn an_sts_endpoint_may_have_a_path() {
-    let (dir, service) = (tempfile::tempdir().unwrap(), with_role());
+    let dir = tempfile::tempdir().unwrap();
+    let service = with_role();
     let file = dir.path().join("token").display().to_string();
     fs::write(&file, TOKEN).unwrap();
     let web = |endpoint| {
@@ -98,7 +97,9 @@ async fn an_sts_endpoint_may_have_a_path() {
 
 #[tokio::test]
 async fn a_token_that_is_missing_or_refused_is_reported_until_the_right_one_comes() {
-    let (dir, service, mut member) = (tempfile::tempdir().unwrap(), with_role(), small());
+    let dir = tempfile::tempdir().unwrap();
+    let service = with_role();
+    let mut member = small();
     let file = dir.path().join("token").display().to_string();
     let web = [
         ("AWS_WEB_IDENTITY_TOKEN_FILE", &file[..]),

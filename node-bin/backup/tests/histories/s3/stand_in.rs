@@ -78,7 +78,8 @@ struct Network(Arc<StandIn>);
 impl Connector for Network {
     fn connect<'a>(&'a self, url: &'a PeerUrl, _: Duration) -> BoxFuture<'a, io::Result<BoxIo>> {
         self.0.dialled.lock().push(url.authority().into());
-        let ((ours, theirs), service) = (tokio::io::duplex(1 << 20), self.0.clone());
+        let (ours, theirs) = tokio::io::duplex(1 << 20);
+        let service = self.0.clone();
         let service = service_fn(move |request| service.clone().serve(request));
         tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(theirs), service));
         Box::pin(async { Ok(Box::new(ours) as BoxIo) })
@@ -177,7 +178,8 @@ impl StandIn {
         let key = key
             .ok_or(refusal(404, "NoSuchBucket"))?
             .trim_start_matches('/');
-        let (objects, parts) = (&mut *self.objects.lock(), &mut *self.parts.lock());
+        let objects = &mut *self.objects.lock();
+        let parts = &mut *self.parts.lock();
         let is_in_parts = request.query.contains_key("uploadId");
         let body = match request.method.as_str() {
             "GET" if key.is_empty() => {

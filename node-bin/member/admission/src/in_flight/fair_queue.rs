@@ -62,7 +62,8 @@ impl<W> FairQueue<W> {
     pub(super) fn push(&mut self, client: u64, start_tag: u64, bytes: usize, waiter: W) -> Ticket {
         self.events += 1;
         self.waiters += 1;
-        let (number, start_tag) = (self.events, start_tag.max(self.virtual_time));
+        let number = self.events;
+        let start_tag = start_tag.max(self.virtual_time);
         let entry = self.clients.entry(client).or_insert_with(|| {
             self.order.insert((start_tag, number, client));
             Flow {
@@ -113,7 +114,8 @@ impl<W> FairQueue<W> {
             self.clients.remove(&id);
         } else {
             self.events += 1;
-            (client.start_tag, client.joined) = (next, self.events);
+            client.start_tag = next;
+            client.joined = self.events;
             self.order.insert((next, self.events, id));
         }
         Some(Dequeued {

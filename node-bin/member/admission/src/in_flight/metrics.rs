@@ -56,7 +56,8 @@ pub(super) struct OnceAMinute(Mutex<Option<Instant>>);
 impl OnceAMinute {
     /// Whether the message should be logged now.
     pub(super) fn is_due(&self) -> bool {
-        let (now, mut last) = (Instant::now(), self.0.lock());
+        let now = Instant::now();
+        let mut last = self.0.lock();
         let is_due = last.is_none_or(|last| now >= last + Duration::from_secs(60));
         if is_due {
             *last = Some(now);

@@ -124,7 +124,8 @@ impl Semaphore {
     /// budget forever.
     fn take_within_step(&self, account: &Account, kind: Kind, bytes: usize) -> Option<Share> {
         let add = |held: usize| {
-            let (before, after) = (self.counted(held), self.counted(held.checked_add(bytes)?));
+            let before = self.counted(held);
+            let after = self.counted(held.checked_add(bytes)?);
             (before == after && (before == 0 || !self.has_waiters())).then_some(held + bytes)
         };
         let added = account.held(kind).fetch_update(Relaxed, Relaxed, add);
@@ -154,7 +155,8 @@ impl Semaphore {
         if self.counted(after) == self.counted(before) {
             return;
         }
-        let (queue, budget) = (self.queue.lock(), &account.0.budget);
+        let queue = self.queue.lock();
+        let budget = &account.0.budget;
         self.count(account, kind, before, after);
         self.serve(queue, budget, kind);
         if after < before && self.limits.shared.is_some() {
@@ -169,7 +171,8 @@ impl Semaphore {
 
     /// The accounting part of [`changed`](Self::changed). The queue must be locked.
     fn count(&self, account: &Account, kind: Kind, before: usize, after: usize) {
-        let (before, after) = (self.counted(before), self.counted(after));
+        let before = self.counted(before);
+        let after = self.counted(after);
         (self.used).fetch_add(after as isize - before as isize, SeqCst);
         if after > before && !account.has_room(kind) {
             let mut largest = self.largest.lock();

@@ -66,7 +66,8 @@ async fn a_wait_fails_only_if_its_queue_stands_still() {
     let writes = JoinSet::from_iter((0..20).map(|_| write(client.clone())));
     assert!(writes.join_all().await.iter().all(Result::is_ok));
 
-    let (_all, begun) = (client.charge(Kind::Proposal, BUDGET), Instant::now());
+    let _all = client.charge(Kind::Proposal, BUDGET);
+    let begun = Instant::now();
     assert_eq!(
         write(client.clone()).await,
         Err(MemberError::TooManyRequests)

@@ -139,7 +139,8 @@ fn a_key_may_come_in_a_certificate() {
         .self_signed(&pair)
         .unwrap();
     let method = SigningMethod::find("ES256").unwrap();
-    let (private, public) = (pair.serialize_pem(), certificate.pem());
+    let private = pair.serialize_pem();
+    let public = certificate.pem();
     let keys = Keys::new(method, Some(private.as_bytes()), Some(public.as_bytes()));
     assert!(keys.is_ok(), "{:?}", keys.err());
 }

@@ -200,7 +200,8 @@ async fn first_start(
     interrupted: Option<DurableLog>,
     options: &DurableLogOptions,
 ) -> Result<Boot, BootError> {
-    let (mut members, mut remotes) = (Vec::new(), Vec::new());
+    let mut members = Vec::new();
+    let mut remotes = Vec::new();
     let metadata;
     match plan {
         BootPlan::ByFlags => match config.initial_cluster_state {
@@ -215,11 +216,13 @@ async fn first_start(
             token,
         } => {
             let mut flags = config.clone();
-            (flags.initial_cluster, flags.initial_cluster_token) = (initial.clone(), token.clone());
+            flags.initial_cluster = initial.clone();
+            flags.initial_cluster_token = token.clone();
             (metadata, members) = bootstrap_new(&flags, peers).await?;
         }
         BootPlan::Join(ids, members) => {
-            let (id, members) = (ids.cluster_id, members.clone());
+            let id = ids.cluster_id;
+            let members = members.clone();
             let cluster = RemoteCluster { id, members };
             match check_versions(config, peers, &cluster, ids.node_id).await {
                 // Join even if no cluster version is known. The cluster may need this initial member's vote to commit
@@ -291,7 +294,8 @@ async fn listed(config: &Config) -> Result<InitialCluster, BootError> {
         return Ok(InitialCluster::parse(&config.initial_cluster)?);
     };
     let found = srv::lookup(dns, srv::PEERS).await?;
-    let (name, advertised) = (config.name.clone(), config.advertise_peer_urls.clone());
+    let name = config.name.clone();
+    let advertised = config.advertise_peer_urls.clone();
     let find = move || srv::initial_cluster(&name, &advertised, &found, &SystemResolver::start());
     Ok(blocking(find).await??)
 }
@@ -301,7 +305,8 @@ async fn listed(config: &Config) -> Result<InitialCluster, BootError> {
 pub async fn founders(config: &Config) -> Result<InitialCluster, BootError> {
     let mut initial = listed(config).await?;
     if config.initial_cluster_state == ClusterState::New {
-        let (listed, name) = (initial.clone(), config.name.clone());
+        let listed = initial.clone();
+        let name = config.name.clone();
         let advertised = config.advertise_peer_urls.clone();
         blocking(move || listed.verify_bootstrap(&name, &advertised, &SystemResolver::start()))
             .await??;

@@ -58,7 +58,8 @@ pub fn check(config: &Config, log: &DurableLog, stored: &Stored) -> Result<(), D
 
 fn difference(config: &Config, log: &DurableLog, stored: &Stored) -> Option<String> {
     let (index, term) = stored.applied();
-    let (first, last) = (log.snapshot().map_or(0, Snapshot::index), log.last_index());
+    let first = log.snapshot().map_or(0, Snapshot::index);
+    let last = log.last_index();
     if index < first {
         let received = config.snap_dir().join(SnapDir::file_name(first));
         // The message starts with etcd's wording. If the file cannot be examined, the error is reported when it is

@@ -198,7 +198,8 @@ async fn downgrade_enabled(
     member: &Member,
     within: Duration,
 ) -> Option<bool> {
-    let (remote_member_id, mut last_error) = (member.id, None);
+    let remote_member_id = member.id;
+    let mut last_error = None;
     for url in peers.by_preference(&member.peer_urls) {
         let address = format!("{url}/downgrade/enabled");
         let (message, error) = match peers.get(&address, within).await {

@@ -112,7 +112,8 @@ fn client(service: &DiscoveryService) -> Result<Client, RegistryError> {
     };
     let mut config = Config::new(&service.endpoints.join(","));
     config.user = (!name.is_empty()).then(|| User::new(name, password));
-    (config.tls, config.is_secure) = (service.tls.clone(), service.is_secure);
+    config.tls = service.tls.clone();
+    config.is_secure = service.is_secure;
     config.set_time_flags([
         service.dial_timeout,
         service.keepalive_time,
@@ -153,7 +154,8 @@ impl Registration<'_> {
             } else if first.len() == size {
                 return Ok(cluster(first)?);
             } else {
-                let (cluster_size, found_peers) = (size, first.len());
+                let cluster_size = size;
+                let found_peers = first.len();
                 tracing::info!(
                     cluster_size,
                     found_peers,
@@ -195,7 +197,8 @@ impl Registration<'_> {
         self.client
             .put(self.key.clone(), self.own.to_owned())
             .await?;
-        let (member_key, member_info) = (&self.key, self.own);
+        let member_key = &self.key;
+        let member_info = self.own;
         tracing::info!(
             member_key,
             member_info,

@@ -28,7 +28,8 @@ impl LeaseBackend for RunningMember {
         self.on_leader(
             || self.renew_here(id),
             |url, within| async move {
-                let (url, body) = (url + lease::RENEWALS, lease::renewal_request(id));
+                let url = url + lease::RENEWALS;
+                let body = lease::renewal_request(id);
                 let response = self.post_to_leader(url, body, within).await?;
                 lease::try_read_renewal(id, &response)
             },

@@ -55,7 +55,8 @@ impl LeaderLeases for RunningMember {
                 // A new leader may have granted the lease.
                 Renewal::Unknown if !is_freshly_confirmed => {
                     self.confirm_leadership_within(Duration::ZERO).await?;
-                    (is_freshly_confirmed, is_caught_up) = (true, false);
+                    is_freshly_confirmed = true;
+                    is_caught_up = false;
                 }
                 Renewal::Unknown if !is_in_doubt => return Err(ApplyError::LeaseNotFound.into()),
                 // A revocation, grant or checkpoint of this lease may be committed but not yet applied. The renewal
@@ -177,7 +178,8 @@ impl RunningMember {
     /// Proposes a lease operation on the leader's own initiative. The entry is not applied if `term` has ended, because
     /// the next leader may have renewed the leases.
     async fn propose_as_leader(&self, proposal: Request, term: u64) -> Result<()> {
-        let (auth, id) = (self.reader.auth(), self.request_ids.next());
+        let auth = self.reader.auth();
+        let id = self.request_ids.next();
         let user = if auth.enabled() {
             Identity {
                 username: ROOT.into(),

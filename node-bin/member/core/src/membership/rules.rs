@@ -39,10 +39,8 @@ fn quorum(members: usize) -> usize {
 
 /// Checks whether a member may be added. The new member counts as down.
 pub(crate) fn may_add(voters: &[Voter], learner: bool) -> Result<()> {
-    let (members, started) = (
-        voters.len(),
-        voters.iter().filter(|voter| voter.started).count(),
-    );
+    let members = voters.len();
+    let started = voters.iter().filter(|voter| voter.started).count();
     // A single-member cluster may always grow, which is needed to rebuild a cluster from one member.
     let alone = members == 1 && started == 1;
     if !learner && !alone && started < quorum(members + 1) {
@@ -140,10 +138,8 @@ mod tests {
 
     #[test]
     fn adding_counts_the_new_member_as_down() {
-        let (few, unhealthy) = (
-            Err(MemberError::NotEnoughStartedMembers),
-            Err(MemberError::Unhealthy),
-        );
+        let few = Err(MemberError::NotEnoughStartedMembers);
+        let unhealthy = Err(MemberError::Unhealthy);
         let cases = [
             (voters(&[(true, LONG)]), false, Ok(())),
             (voters(&[(false, LONG)]), false, few.clone()),
@@ -187,11 +183,9 @@ mod tests {
 
     #[test]
     fn removing_keeps_a_quorum_of_running_members() {
-        let (own, few, unhealthy) = (
-            MemberId(1),
-            Err(MemberError::NotEnoughStartedMembers),
-            Err(MemberError::Unhealthy),
-        );
+        let own = MemberId(1);
+        let few = Err(MemberError::NotEnoughStartedMembers);
+        let unhealthy = Err(MemberError::Unhealthy);
         let three = voters(&[(true, LONG), (true, LONG), (true, LONG)]);
         assert_eq!(may_remove(&three, own, MemberId(3), false), Ok(()));
         assert_eq!(may_remove(&three, own, own, false), Ok(()));
@@ -231,7 +225,8 @@ mod tests {
 
     #[test]
     fn a_learner_is_ready_with_nine_tenths_of_the_leader_s_log() {
-        let (own, learner) = (MemberId(1), MemberId(4));
+        let own = MemberId(1);
+        let learner = MemberId(4);
         let ready = |progress: &[(u64, u64)]| {
             let progress: Vec<_> = progress
                 .iter()

@@ -154,7 +154,9 @@ impl SimulatedMember {
                 .correct_term(term)
                 .map_err(text("correcting the term"))?;
         }
-        let (reader, durable, opened_at) = (store.reader(), store.durable(), store.applied().0);
+        let reader = store.reader();
+        let durable = store.durable();
+        let opened_at = store.applied().0;
 
         let node = Arc::new(OnceLock::new());
         let databases = Arc::new(ReceivedDatabases::new(SNAP_DIR));

@@ -161,7 +161,8 @@ impl Seed {
             });
             let lived = lived.unwrap_or_else(|_| Err("somebody waits for ever".into()));
             lived.map_err(|error| {
-                let (doing, settings) = (self.doing, self.settings);
+                let doing = self.doing;
+                let settings = self.settings;
                 format!("life {life}, {doing}, {plan:?}, {settings:?}: {error}")
             })
         });
@@ -310,7 +311,8 @@ impl Seed {
                 member.opened_at, self.durable
             ));
         }
-        let (applied, last) = (member.node.status().applied, self.ledger.last());
+        let applied = member.node.status().applied;
+        let last = self.ledger.last();
         if applied != last {
             return Err(format!(
                 "entries up to {applied} are applied, of {last} that were"
@@ -328,7 +330,8 @@ impl Seed {
     }
 
     fn same_state(&self, member: &SimulatedMember) -> Result<(), String> {
-        let (reader, model) = (&member.reader, &self.model);
+        let reader = &member.reader;
+        let model = &self.model;
         let revisions = (reader.revision(), reader.compact_revision());
         if revisions != (model.revision(), model.compacted) {
             let expected = (model.revision(), model.compacted);
@@ -348,7 +351,8 @@ impl Seed {
         // At the compact revision itself, the hash depends on the progress of the compaction.
         for revision in [model.revision(), (model.revision() + model.compacted) / 2] {
             if revision > model.compacted && revision > 0 {
-                let (ours, expected) = (hash(reader, revision)?, model.hash(revision)?);
+                let ours = hash(reader, revision)?;
+                let expected = model.hash(revision)?;
                 if ours != expected {
                     return Err(format!(
                         "HashKV of {revision} is {ours:?} instead of {expected:?}"
@@ -428,7 +432,8 @@ impl Seed {
         // The process may end while requests are running.
         let answers_max = requests - self.random.random_range(0..=requests.min(at_a_time));
         let mut under_way = FuturesUnordered::new();
-        let (mut made, mut responses) = (0, 0);
+        let mut made = 0;
+        let mut responses = 0;
         while responses < answers_max {
             while made < requests && under_way.len() < at_a_time {
                 let (id, data) = self

@@ -84,7 +84,8 @@ fn delete(random: &mut StdRng) -> DeleteRangeRequest {
 }
 
 fn txn(random: &mut StdRng, id: u64) -> TxnRequest {
-    let (key, version) = (key(random), random.random_range(0..3));
+    let key = key(random);
+    let version = random.random_range(0..3);
     let compare = request::compare(key, CompareResult::Equal, TargetUnion::Version(version));
     TxnRequest {
         compare: vec![compare],

@@ -105,7 +105,8 @@ impl Applicant {
 
     /// Returns why another cluster keeps this member from serving, if one does.
     pub(crate) fn conflict(&self, list: &MemberList, has_served: bool) -> Option<String> {
-        let (own, known) = (self.cluster, &self.known);
+        let own = self.cluster;
+        let known = &self.known;
         // A peer's record counts too, because that peer's votes could give this member a quorum.
         let is_binding = known.has_yielded(own) && !self.is_pinned;
         let reported = known.running_in(own).flat_map(|peer| &peer.conflicts);
@@ -127,7 +128,8 @@ impl Applicant {
     /// working cluster from restarting. The other cluster's members must be held back by this same check, and must be
     /// fewer, so that they cannot reach the same conclusion.
     fn takes_precedence(&self, list: &MemberList) -> bool {
-        let (own, known) = (self.cluster, &self.known);
+        let own = self.cluster;
+        let known = &self.known;
         let responses = || list.0.iter().map(|listed| known.at(&listed.urls));
         let peers = responses().filter(|it| it.cluster() == Some(own));
         let foreign =

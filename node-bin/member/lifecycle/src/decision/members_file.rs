@@ -61,7 +61,8 @@ impl Observation {
     /// Returns the list and this member's entry in it, or else the reason to wait.
     pub(crate) fn entry(&self, config: &Config) -> Result<(&MemberList, &ListedMember), String> {
         let list = self.list.as_deref()?;
-        let (name, path) = (&config.name, self.settings.path.display());
+        let name = &config.name;
+        let path = self.settings.path.display();
         let advertised = url::strings(&config.advertise_peer_urls);
         match list.named(name) {
             None => Err(format!(
@@ -323,7 +324,8 @@ fn bootstrap_veto(config: &Config, local: &Local, seen: &Observation) -> Option<
 
 /// Lets the first listed member create the cluster, once all others have agreed.
 fn bootstrap(seen: &Observation, list: &MemberList, own: &ListedMember) -> NextStep {
-    let (settings, survey) = (&seen.settings, &seen.survey);
+    let settings = &seen.settings;
+    let survey = &seen.survey;
     let terms = BootstrapTerms {
         first: list.0[0].name.clone(),
         restores: settings.snapshot_file.is_some(),

@@ -123,7 +123,8 @@ fn join_or_heal(
     else {
         return Ok(wait(unlisted(None, None)));
     };
-    let (id, view) = (member.id, &seen.view);
+    let id = member.id;
+    let view = &seen.view;
     let is_other = local
         .owner
         .or(local.ran_as)
@@ -208,10 +209,8 @@ fn missing_majority(old: MemberId, view: &ClusterView) -> Option<String> {
             .filter(|answer| votes(answer.id) && votes(answer.leader))
     };
     let followers = |of: &MemberStatus| led().filter(|answer| answer.leader == of.leader).count();
-    let (healthy, needed) = (
-        led().map(followers).max().unwrap_or(0),
-        voters.len() / 2 + 1,
-    );
+    let healthy = led().map(followers).max().unwrap_or(0);
+    let needed = voters.len() / 2 + 1;
     (healthy < needed || !view.is_current).then(|| match &view.refusal {
         Some(CallError { is_auth_failure: true, text }) => format!("the other members reject this member's credentials: {text}"),
         refusal => format!(
@@ -225,7 +224,8 @@ fn missing_majority(old: MemberId, view: &ClusterView) -> Option<String> {
 /// Determines the next step once the old files have been moved. The step is derived from the cluster's member list, so
 /// self-healing can resume after a crash at any point.
 fn resume(record: &HealingRecord, view: &ClusterView) -> Result<NextStep, HealError> {
-    let (cluster, old) = (ClusterId(record.cluster_id), MemberId(record.old_id));
+    let cluster = ClusterId(record.cluster_id);
+    let old = MemberId(record.old_id);
     if let Some(missing) = missing_majority(old, view) {
         return Ok(wait(format!(
             "{missing} (member.healing names cluster {cluster})"

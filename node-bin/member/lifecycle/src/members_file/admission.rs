@@ -109,8 +109,8 @@ async fn check_until_admitted(
         let conflict = applicant.conflict(&list, has_published(member));
         let outdated = {
             let mut checks = mode.checks.lock();
-            (checks.is_opposed, checks.conflicts) =
-                (conflict.is_some(), applicant.conflicts.clone());
+            checks.is_opposed = conflict.is_some();
+            checks.conflicts = applicant.conflicts.clone();
             applicant.newer_membership(&list, checks.membership_index(member))
         };
         let outdated = outdated.or_else(|| {

@@ -45,13 +45,15 @@ pub async fn check_forced_start(
         state: State::Forcing,
     };
     urls.retain(|url| !report.urls.contains(url));
-    let (listener, within) = (PassiveListener::default(), config.peer_dial_timeout());
+    let listener = PassiveListener::default();
+    let within = config.peer_dial_timeout();
     listener.set_report(Some(report.json()));
     let security = PeerSecurity::load(config, &Default::default(), network)?;
     let peers = PeerClient::new(Client::over(security.connector(), within), None);
     let surveying = async {
         // Keep announcing after a conflict is found, so that the other member finds it too.
-        let (begun, mut conflict) = (Instant::now(), None);
+        let begun = Instant::now();
+        let mut conflict = None;
         while begun.elapsed() < LISTEN {
             let mut survey = Survey::default();
             survey

@@ -40,13 +40,15 @@ impl<'a> Observer<'a> {
         client: &ClusterClient,
         listener: &PassiveListener,
     ) -> &Observation {
-        let (config, list) = (&self.mode.cx.config, self.mode.file.loaded().await);
+        let config = &self.mode.cx.config;
+        let list = self.mode.file.loaded().await;
         if list != self.seen.list {
             self.listening_since = Instant::now();
         }
         let seen = &mut self.seen;
         *seen = Observation::new(seen.settings.clone(), list, seen.new_id);
-        let (peers, within) = (client.peers(), config.peer_dial_timeout());
+        let peers = client.peers();
+        let within = config.peer_dial_timeout();
         if let (Data::OtherUrls(ids, _), Ok(list)) = (&local.data, &seen.list) {
             let others = list.0.iter().filter(|it| it.name != config.name);
             let urls: Vec<_> = others.flat_map(|it| it.urls.clone()).collect();
@@ -61,7 +63,8 @@ impl<'a> Observer<'a> {
         let (Ok((list, own)), Ok(named)) = (seen.entry(config), local.cluster(config)) else {
             return seen;
         };
-        let (list, own) = (list.clone(), own.clone());
+        let list = list.clone();
+        let own = own.clone();
         let mut urls: BTreeSet<_> = list.0.iter().flat_map(|it| it.urls.clone()).collect();
         urls.retain(|url| !own.urls.contains(url));
         seen.survey

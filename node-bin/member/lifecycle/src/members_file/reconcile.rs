@@ -86,7 +86,8 @@ impl<'a> Reconciler<'a> {
     pub(super) async fn until_removed(mut self, gate: &ReadinessGate) {
         let member = self.member;
         loop {
-            let (list, status) = (self.file.loaded().await, member.node.status());
+            let list = self.file.loaded().await;
+            let status = member.node.status();
             // The read waits until the changes of earlier leaders have been applied.
             let leads = status.leader == Some(member.id())
                 && gate.obstacle().is_none()
@@ -208,7 +209,8 @@ impl<'a> Reconciler<'a> {
 
     /// Clears the alarms of removed members, which would otherwise keep blocking writes.
     async fn clear_alarms_of_removed(&self, view: &View<'_>) -> Result<(), CallError> {
-        let (reader, alarms) = (&self.member.reader, self.member.reader.alarms());
+        let reader = &self.member.reader;
+        let alarms = self.member.reader.alarms();
         // As in plain self-healing, alarms stay if both types are active, because etcd 3.5 would stop enforcing both.
         if alarms.iter().any(|alarm| alarm.alarm != alarms[0].alarm)
             || view.check_agreement().is_err()

@@ -105,9 +105,11 @@ impl View<'_> {
             return blocked("no_current_member", "", text.into());
         }
         for member in self.members {
-            let (name, listed) = (self.name(member), self.list.entry_of(member));
+            let name = self.name(member);
+            let listed = self.list.entry_of(member);
             if let Some(listed) = listed.filter(|listed| !listed.has_urls(&member.peer_urls)) {
-                let (old, new) = (member.peer_urls.join(","), listed.urls.join(","));
+                let old = member.peer_urls.join(",");
+                let new = listed.urls.join(",");
                 let text = format!(
                     "{name} has the peer URL {old}, but the members file says {new}; correct the file, or run \
                      `etcdctl member update {} --peer-urls={new}`",
@@ -217,7 +219,8 @@ impl View<'_> {
         else {
             return Ok(None);
         };
-        let (name, urls) = (&listed.name, listed.urls.join(","));
+        let name = &listed.name;
+        let urls = listed.urls.join(",");
         let response = self.survey.at(&listed.urls);
         let holder = self
             .voters()

@@ -92,7 +92,8 @@ impl AgesFile {
     pub(super) async fn read(&self, revision: i64) -> Ages {
         let path = self.path.clone();
         let read = spawn_blocking(move || {
-            let (mut bytes, limit) = (Vec::new(), (SAMPLES_MAX + 1) * SAMPLE_BYTES);
+            let mut bytes = Vec::new();
+            let limit = (SAMPLES_MAX + 1) * SAMPLE_BYTES;
             File::open(path)?
                 .take(limit as u64)
                 .read_to_end(&mut bytes)?;
@@ -113,7 +114,8 @@ impl AgesFile {
         }
         let interval = (kept / SAMPLES).min(NOTE_INTERVAL_MAX.saturating_mul(self.speed));
         self.due = ages.map(|_| now + interval);
-        let (path, bytes) = (self.path.clone(), ages.map(|ages| self.encode(now, ages)));
+        let path = self.path.clone();
+        let bytes = ages.map(|ages| self.encode(now, ages));
         let written = spawn_blocking(move || match bytes {
             Some(bytes) => {
                 let unfinished = path.with_extension("ages.tmp");
@@ -206,7 +208,9 @@ mod tests {
         /// One revision is written in each second that the member runs. A start may find any earlier note.
         #[test]
         fn no_revision_is_taken_for_older_than_it_is(runs in prop::collection::vec((1..400u32, any::<usize>()), 1..8)) {
-            let (note, mut notes, mut revision) = (note([1, 2]), vec![Vec::new()], 0);
+            let note = note([1, 2]);
+            let mut notes = vec![Vec::new()];
+            let mut revision = 0;
             for (seconds, found) in runs {
                 let mut ages = note.decode(&notes[found % notes.len()], revision);
                 for now in (0..seconds).map(|second| second * SECOND) {

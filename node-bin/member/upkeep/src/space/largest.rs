@@ -20,7 +20,8 @@ pub(super) fn largest(
     let named = report.groups.iter().map(|group| {
         let prefix = escaped(&group.name);
         let sizes = group.sizes.unwrap_or_default();
-        let (live, history) = (size(sizes.live_bytes), size(sizes.history_bytes));
+        let live = size(sizes.live_bytes);
+        let history = size(sizes.history_bytes);
         format!(
             "{prefix} {live} in {} keys and {history} of history",
             sizes.keys

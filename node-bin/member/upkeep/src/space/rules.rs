@@ -172,7 +172,8 @@ impl Rules {
                 0
             },
         ));
-        (self.wasteful_since, self.free_then) = (None, free);
+        self.wasteful_since = None;
+        self.free_then = free;
     }
 
     fn remember(&mut self, now: Duration, usage: SpaceUsage) {
@@ -220,9 +221,11 @@ impl Rules {
     }
 
     fn compact(&mut self, now: Duration, usage: SpaceUsage) -> Option<Step> {
-        let ((age, oldest), (count, last)) = (self.ages.at(now).next()?, self.compactions);
+        let (age, oldest) = self.ages.at(now).next()?;
+        let (count, last) = self.compactions;
         let oldest = oldest.min(usage.revision.saturating_sub(self.limits.kept_revisions));
-        let (kept, compacted) = (self.limits.kept, usage.compacted.max(1));
+        let kept = self.limits.kept;
+        let compacted = usage.compacted.max(1);
         let is_resting = count > HALVES && now - last < kept / PAUSES_PER_KEPT_TIME;
         let is_due = self.needs_compaction(usage) && usage.may_compact && !usage.is_compacting;
         if !is_due || is_resting || age < kept || oldest <= compacted {

@@ -58,7 +58,8 @@ impl Observer<'_> {
         );
         // A Unix socket path cannot be part of a request URL.
         let base = url.socket().map_or(url.as_str(), |_| "http://localhost:0");
-        let (asked, path) = (unix_time(), format!("{base}/metrics"));
+        let asked = unix_time();
+        let path = format!("{base}/metrics");
         let answer = client
             .get(&path, HeaderMap::new(), SHORT, METRICS_BYTES_MAX)
             .await;

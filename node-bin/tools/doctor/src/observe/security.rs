@@ -15,7 +15,8 @@ use super::{
 };
 
 fn lifetime(begin: u64, end: u64) -> Lifetime {
-    let (begin, end) = (begin as f64, end as f64);
+    let begin = begin as f64;
+    let end = end as f64;
     Lifetime { begin, end }
 }
 

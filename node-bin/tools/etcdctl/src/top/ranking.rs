@@ -124,7 +124,8 @@ fn choose_rows(
     let mut small = listed.split_off(large);
     let mut claims: Vec<Row> = Vec::new();
     for (label, own) in &evicted {
-        let (wanted, left) = (*own - covered(label, &claims), all_evicted - sum(&claims));
+        let wanted = *own - covered(label, &claims);
+        let left = all_evicted - sum(&claims);
         // Subtraction saturates, so this is the minimum of each field.
         let claimed = wanted - (wanted - left);
         let rest = claimed.weight + covered(label, &unlisted).weight;

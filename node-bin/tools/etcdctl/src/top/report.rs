@@ -78,7 +78,8 @@ impl Report {
     }
 
     fn render(&self, ranking: &Ranking, width: usize, names_max: usize) -> String {
-        let (count, period) = (self.members.len(), period(self.window_ms));
+        let count = self.members.len();
+        let period = period(self.window_ms);
         let members = counted(count, "member");
         let headline = format!("Last {period} on {members}: {}", in_words(ranking.total));
 
@@ -116,7 +117,8 @@ impl Report {
     }
 
     fn notes(&self, ranking: &Ranking, names_max: usize) -> Vec<String> {
-        let (mut notes, unnamed) = (Vec::new(), ranking.unnamed());
+        let mut notes = Vec::new();
+        let unnamed = ranking.unnamed();
         if !unnamed.is_empty() {
             let names = unnamed.iter().take(names_max).map(|(label, counts)| {
                 let [client, _, _, prefix] = self.cells(label);

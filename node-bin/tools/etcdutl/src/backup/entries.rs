@@ -64,7 +64,9 @@ pub(super) fn lines(history: HistoryId, record: &Record, listing: &Listing<'_>) 
                 .extend(describe_non_key_request(other).filter(|_| shows_all)),
         }
     }
-    let (index, revision, deleted) = (record.entry.index, outcome.revision, outcome.deleted);
+    let index = record.entry.index;
+    let revision = outcome.revision;
+    let deleted = outcome.deleted;
     let line = |change: &String| {
         let time = shown(record.time_ms);
         if listing.is_json {
@@ -105,7 +107,8 @@ impl Changes<'_> {
     }
 
     fn delete(&mut self, request: &DeleteRangeRequest) {
-        let (key, end) = (&request.key[..], &request.range_end[..]);
+        let key = &request.key[..];
+        let end = &request.range_end[..];
         let prefix = self.listing.prefix.unwrap_or_default();
         // A key range that starts before the prefix can still contain matching keys, if it ends after the prefix.
         let spans = key < prefix && (end == b"\0" || end > prefix);

@@ -63,7 +63,8 @@ impl Export {
         });
         let _cleanup = cleanup.map_err(|error| ToolError::Start(error.to_string()))?;
         let state = archive.export(history, target, &self.filename)?;
-        let (end, mut warnings) = (history.end(), Vec::new());
+        let end = history.end();
+        let mut warnings = Vec::new();
         if self.at > Some(end.time_ms) {
             let end = shown(end.time_ms);
             warnings.push(format!(

@@ -79,8 +79,12 @@ pub(super) fn verified(
     let history = id.to_string();
     let (mut text, mut json) = match verdict {
         Ok(Verdict::Whole(whole)) => {
-            let (end, bases, segments) = (whole.end, whole.bases, whole.segments);
-            let (index, revision, time) = (end.index, end.revision, shown(end.time_ms));
+            let end = whole.end;
+            let bases = whole.bases;
+            let segments = whole.segments;
+            let index = end.index;
+            let revision = end.revision;
+            let time = shown(end.time_ms);
             let mut text = format!(
                 "History {id} is intact and can be restored up to revision {revision} (entry {index}, {time}).\n  \
                  Base snapshots checked: {bases}. Log segments checked: {segments}.\n"
@@ -177,7 +181,8 @@ fn compared(id: HistoryId, comparison: &Comparison) -> Report {
 
 pub(super) fn pruned(removals: &[Removal], is_done: bool) -> Report {
     let mut report = Report::joined(removals.iter().map(|removal| {
-        let (history, objects) = (removal.history.to_string(), removal.objects.len());
+        let history = removal.history.to_string();
+        let objects = removal.objects.len();
         let bytes = removal.objects.iter().map(|(_, bytes)| bytes).sum();
         let verb = if is_done { "Deleted" } else { "Would delete" };
         let part = if removal.is_whole { "all" } else { "the expired part" };

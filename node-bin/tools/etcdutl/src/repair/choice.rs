@@ -145,7 +145,8 @@ impl<'e> Choice<'e> {
             }
             Ok::<_, OpenError>(store)
         })?;
-        let (is_alone, (index, term)) = (is_only_voter(self.evidence, &store), store.applied());
+        let is_alone = is_only_voter(self.evidence, &store);
+        let (index, term) = store.applied();
         let counts = base.detached.is_none() && (is_alone || self.uncommitted);
         let later = self
             .evidence
@@ -199,11 +200,9 @@ fn verdict(
         bucket: "key",
         reason,
     };
-    let (own, its, revision) = (
-        first.store.reader(),
-        witness.store.reader(),
-        witness.revision(),
-    );
+    let own = first.store.reader();
+    let its = witness.store.reader();
+    let revision = witness.revision();
     let ends_earlier = witness.store.applied().0 < first.store.applied().0;
     // In a database without checksums, the applied index can also be wrong.
     if revision > first.revision() || (!ends_earlier && revision < first.revision()) {
@@ -231,7 +230,8 @@ fn verdict(
 /// hard state later, so it would commit the final entries on its next startup.
 fn is_only_voter(evidence: &Evidence, store: &Rebuilt) -> bool {
     let reader = store.reader();
-    let (members, own) = (reader.members(), evidence.log.owner.map(|own| own.node_id));
+    let members = reader.members();
+    let own = evidence.log.owner.map(|own| own.node_id);
     let voters = members.iter().filter(|member| !member.is_learner);
     // Some versions of 3.5 store a promoted member as a learner.
     own.is_some()

@@ -83,8 +83,10 @@ impl Base {
 
 impl Evidence {
     pub(super) fn gather(data_dir: &Path, wal_dir: Option<PathBuf>) -> Result<Self, RepairError> {
-        let (member, is_apart) = (data_dir.join("member"), wal_dir.is_some());
-        let (snap_dir, wal_dir) = (member.join("snap"), wal_dir.unwrap_or(member.join("wal")));
+        let member = data_dir.join("member");
+        let is_apart = wal_dir.is_some();
+        let snap_dir = member.join("snap");
+        let wal_dir = wal_dir.unwrap_or(member.join("wal"));
         let mut evidence = Evidence {
             log: LogRemains::default(),
             bases: Vec::new(),
@@ -278,7 +280,8 @@ impl Evidence {
     /// Checks whether the WAL belongs to this database, using the same rules as server startup. Returns the reason if
     /// it does not.
     fn difference(&self, survey: &Survey, is_own_log: bool) -> Option<String> {
-        let (stored, log) = (&survey.stored, &self.log);
+        let stored = &survey.stored;
+        let log = &self.log;
         let (index, term) = stored.applied();
         if index == 0 {
             let has_data = survey.revision > 1 || !survey.flaws.is_empty() || !self.begins_empty();
@@ -325,7 +328,8 @@ impl Evidence {
 
     /// The committed entries that follow a base without a gap.
     pub(super) fn after<'e>(&'e self, base: &Base) -> impl Iterator<Item = &'e Entry> + use<'e> {
-        let (index, is_attached) = (base.index(), base.detached.is_none());
+        let index = base.index();
+        let is_attached = base.detached.is_none();
         let later = self.log.committed.range(index.saturating_add(1)..).zip(1..);
         let next = later.take_while(move |((at, _), count)| is_attached && **at - index == *count);
         next.map(|((_, entry), _)| entry)

@@ -54,7 +54,8 @@ pub(super) fn damage(evidence: &Evidence) -> Vec<String> {
         .collect();
     let mut listed = Vec::new();
     for base in evidence.bases.iter().filter(|base| !base.is_spare) {
-        let (name, flaws) = (&base.name, flaws(base));
+        let name = &base.name;
+        let flaws = flaws(base);
         // The states in one database file share most of their pages, so avoid listing the same flaws twice.
         if flaws != listed {
             lines.extend(
@@ -144,7 +145,8 @@ pub(super) fn state(evidence: &Evidence, best: &Candidate<'_>) -> String {
 }
 
 fn data(best: &Candidate<'_>) -> Vec<String> {
-    let (reader, base) = (best.store.reader(), best.base);
+    let reader = best.store.reader();
+    let base = best.base;
     let mut lines = Vec::new();
     let applied = best.store.applied().0 - base.index();
     lines.push(format!(
@@ -215,7 +217,8 @@ fn data(best: &Candidate<'_>) -> Vec<String> {
 
 /// Lists what the recovered state is, or may be, missing.
 pub(super) fn losses(evidence: &Evidence, best: &Candidate<'_>) -> Vec<String> {
-    let (applied, commit) = (best.store.applied().0, evidence.commit());
+    let applied = best.store.applied().0;
+    let commit = evidence.commit();
     let mut lines = flaws(best.base);
     lines.extend(
         best.failures

@@ -125,10 +125,8 @@ fn saved(best: &Candidate<'_>) -> String {
         count_only: true,
         ..RangeRequest::default()
     };
-    let (revision, keys) = (
-        reader.revision(),
-        reader.range(&all).map_or(0, |all| all.count),
-    );
+    let revision = reader.revision();
+    let keys = reader.range(&all).map_or(0, |all| all.count);
     if best.is_proved() {
         format!("the data is intact up to revision {revision}, with {keys} key(s)")
     } else {
@@ -165,7 +163,8 @@ impl Step {
 
 /// Returns what to try before a recovery. The files alone cannot show whether these steps will work.
 fn lossless_steps(options: &Repair, evidence: &Evidence, membership: &Membership) -> Vec<Step> {
-    let (log, mut steps) = (&evidence.log, Vec::new());
+    let log = &evidence.log;
+    let mut steps = Vec::new();
     if log.segments == 0 && path(&options.wal_dir).is_none() {
         steps.push(Step(
             "if the member runs with --wal-dir, repeat this command with that option",

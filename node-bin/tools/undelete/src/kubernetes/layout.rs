@@ -116,7 +116,8 @@ mod tests {
             ("health", ""),
         ];
         // Try every segment of every key as the name of a namespace.
-        let (registry, names) = (Registry::new("/registry"), keys.map(|it| it.0).join("/"));
+        let registry = Registry::new("/registry");
+        let names = keys.map(|it| it.0).join("/");
         for namespace in names
             .split('/')
             .flat_map(|it| Namespace::new(&registry, it))

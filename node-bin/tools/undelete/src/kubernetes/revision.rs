@@ -33,7 +33,9 @@ pub(crate) async fn find(
     file: &str,
 ) -> Outcome<i64> {
     let versions = Versions::read(cx, namespace, source).await?;
-    let (name, oldest, newest) = (&namespace.name, versions.oldest, source.revision());
+    let name = &namespace.name;
+    let oldest = versions.oldest;
+    let newest = source.revision();
     let ends_active = !file.is_empty() && versions.at(newest) == State::Active;
     let finding = match versions.last_deletion() {
         // A file that was saved or exported for this purpose ends before the deletion.
@@ -134,7 +136,8 @@ pub(crate) async fn check(
     source: &Source,
     file: &str,
 ) -> Outcome {
-    let (name, revision) = (&namespace.name, source.revision());
+    let name = &namespace.name;
+    let revision = source.revision();
     let state = match source {
         Source::File(..) => Versions::read(cx, namespace, source).await?.at(revision),
         Source::History(..) => match record_at(&cx.cluster, &namespace.key, revision).await {
@@ -192,8 +195,11 @@ enum Export {
 /// The export includes the history that was retained at that time. If that does not reach back far enough either,
 /// the last command prints this advice again, with an earlier revision.
 fn export_advice(cx: &Context, namespace: &Namespace, export: Export) -> String {
-    let (name, key) = (&namespace.name, bytes_for_shell(&namespace.key));
-    let (mut filter, mut state, mut rev) = ("", r#"--before "$INDEX""#.to_owned(), String::new());
+    let name = &namespace.name;
+    let key = bytes_for_shell(&namespace.key);
+    let mut filter = "";
+    let mut state = r#"--before "$INDEX""#.to_owned();
+    let mut rev = String::new();
     let (variables, file) = match export {
         Export::BeforeWrite(revision) => (
             format!("HISTORY and INDEX from the line with revision {revision}"),
@@ -217,7 +223,8 @@ fn export_advice(cx: &Context, namespace: &Namespace, export: Export) -> String 
             )
         }
     };
-    let (backup, undelete) = (backup_command(), undelete_command(cx, &file));
+    let backup = backup_command();
+    let undelete = undelete_command(cx, &file);
     let identity = r#"${IDENTITY:+--identity="$IDENTITY"}"#;
     format!(
         "For an older state, pass --from with a snapshot file, or export one from the continuous backup.\n\

@@ -54,7 +54,8 @@ fn add_key(forms: &mut Forms, name: &str, [leaf, root]: [&Holder; 2], key: Strin
 
 fn key_files(forms: &mut Forms, root: &Holder) {
     let leaf = root.issue(member(), USUAL);
-    let (key, pkcs8) = (leaf.key(), decoded(&leaf.key()));
+    let key = leaf.key();
+    let pkcs8 = decoded(&leaf.key());
     let curve = &fields(&fields(&pkcs8)[1])[1];
     for (name, file) in [
         (
@@ -91,7 +92,8 @@ fn ec_keys(forms: &mut Forms, root: &Holder) {
         let leaf = root.issue(member(), Style { kind, ..USUAL });
         let outer = fields(&decoded(&leaf.key()));
         let inner = fields(&content(&outer[2]));
-        let (version, scalar) = (&inner[0], content(&inner[1]));
+        let version = &inner[0];
+        let scalar = content(&inner[1]);
         let curve = element(0xa0, &[&fields(&outer[1])[1]]);
         let sec1 = |scalar: &[u8], rest: &[u8]| {
             element(
@@ -206,7 +208,8 @@ fn certificate_files(forms: &mut Forms) {
     }
     for (name, change) in changes {
         let form = add(forms, &format!("certificates {name}"), BOTH);
-        (form.chain, form.trusted) = (change(&form.chain), change(&form.trusted));
+        form.chain = change(&form.chain);
+        form.trusted = change(&form.trusted);
     }
     for label in ["X509 CERTIFICATE", "TRUSTED CERTIFICATE"] {
         let form = add(forms, &format!("a CA labelled {label}"), BOTH);
@@ -232,7 +235,9 @@ fn signature_algorithms(forms: &mut Forms, root: &Holder) {
     const P256: &[u8] = &[6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7];
     const ED25519: &[u8] = &[6, 3, 0x2b, 101, 112];
     let pkcs1_id = |last| [6, 9, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, last];
-    let (rsa_sha256, mgf1, rsa_pss) = (pkcs1_id(11), pkcs1_id(8), pkcs1_id(10));
+    let rsa_sha256 = pkcs1_id(11);
+    let mgf1 = pkcs1_id(8);
+    let rsa_pss = pkcs1_id(10);
     let of_kind = |kind| {
         Holder::alone(
             authority(&format!("encodings {kind:?}")),
@@ -288,7 +293,9 @@ fn signature_algorithms(forms: &mut Forms, root: &Holder) {
         let id = [6, 9, 0x60, 0x86, 0x48, 1, 0x65, 3, 4, 2, last];
         element(SEQUENCE, &[&id, parameters])
     };
-    let (sha256, bare, sha384) = (hash(1, NULL), hash(1, &[]), hash(2, NULL));
+    let sha256 = hash(1, NULL);
+    let bare = hash(1, &[]);
+    let sha384 = hash(2, NULL);
     for (name, expected, [hash, mask_hash], salt, trailer) in [
         ("NULL parameters", BOTH, [&sha256, &sha256], 32, None),
         ("absent parameters", BOTH, [&bare, &bare], 32, None),

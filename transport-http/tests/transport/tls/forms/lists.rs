@@ -20,7 +20,8 @@ pub(crate) struct List {
 pub(crate) fn all() -> Vec<List> {
     let authority = Authority::new("lists");
     let revoke = |serials: &[u8]| authority.revoke(serials).1;
-    let (usual, empty) = (revoke(&[REVOKED]), revoke(&[]));
+    let usual = revoke(&[REVOKED]);
+    let empty = revoke(&[]);
     let negative = with_serials(&usual, [vec![REVOKED.wrapping_neg()]]);
     let long = |number: u32| [&[1; 20][..], &number.to_be_bytes()].concat();
     let large = with_serials(&usual, (0..110_000).map(long).chain([vec![REVOKED]]));

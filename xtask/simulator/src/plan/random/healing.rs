@@ -105,7 +105,8 @@ impl Draft {
                     members: self.one_of(&[1, 1, 1, 2, 5]),
                     disk: self.volume(),
                 };
-                let (later_ms, for_ms) = (self.length() / 2, self.length() / 2);
+                let later_ms = self.length() / 2;
+                let for_ms = self.length() / 2;
                 self.strike(at_ms + later_ms, for_ms, strike);
             }
         }

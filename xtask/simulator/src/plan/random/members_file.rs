@@ -51,7 +51,8 @@ impl Plan {
         };
         draft.flags.push("--unsafe-upkeep-speed=4");
         let mut plan = draft.finish(seed, members);
-        (plan.settings.heals, plan.settings.members_file) = (true, true);
+        plan.settings.heals = true;
+        plan.settings.members_file = true;
         if seed.is_multiple_of(3) {
             let flag = format!("--initial-root-password-file={ROOT_PASSWORD_FILE}");
             plan.settings.flags.push(flag);

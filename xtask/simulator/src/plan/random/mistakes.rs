@@ -57,7 +57,8 @@ impl Plan {
         }
         let mut plan = draft.finish(seed, members);
         let settings = &mut plan.settings;
-        (settings.heals, settings.mistakes) = (true, true);
+        settings.heals = true;
+        settings.mistakes = true;
         settings.flags.push("--unsafe-upkeep-speed=4".into());
         plan
     }
@@ -79,13 +80,15 @@ impl Draft {
                 Fault::Rollout => 5,
                 _ => self.one_of(&[1, 1, 1, 2, 2, 3]),
             };
-            let (mistake, for_ms) = (self.aimed(fault, members), self.one_of(&[500, 4000, 9000]));
+            let mistake = self.aimed(fault, members);
+            let for_ms = self.one_of(&[500, 4000, 9000]);
             self.strike(at_ms, for_ms, mistake);
             // Often, another member is away at that time.
             for _ in 0..self.one_of(&[0, 1, 1, 2]) {
                 let fault = self.one_of(&[Fault::Kill, Fault::Kill, Fault::PowerLoss, Fault::Cut]);
                 let members = self.one_of(&[1, 1, 2, 5]);
-                let (away, for_ms) = (self.aimed(fault, members), self.one_of(&[100, 3000, 8000]));
+                let away = self.aimed(fault, members);
+                let for_ms = self.one_of(&[100, 3000, 8000]);
                 self.strike(at_ms, for_ms, away);
             }
         }

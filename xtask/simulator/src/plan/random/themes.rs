@@ -96,10 +96,8 @@ impl Draft {
         );
         // Each former leader is mute for about as long as a lease lives.
         for at_ms in (4000..LENGTH_MS - FAULT_MS).step_by(3000) {
-            let (cue, for_ms) = (
-                ("became follower".into(), 0),
-                self.one_of(&[700, 1500, 2200]),
-            );
+            let cue = ("became follower".into(), 0);
+            let for_ms = self.one_of(&[700, 1500, 2200]);
             let mute = Strike {
                 cue: Some(cue),
                 ..alone(Fault::Mute)
@@ -204,7 +202,8 @@ impl Draft {
 
     /// A minority has one long fault, in a quiet or a busy cluster.
     pub(super) fn one_unwell(&mut self) -> usize {
-        let (is_quiet, members) = (self.random.random_bool(0.5), self.one_of(&[3, 3, 3, 5]));
+        let is_quiet = self.random.random_bool(0.5);
+        let members = self.one_of(&[3, 3, 3, 5]);
         self.witnesses(!is_quiet);
         let (clients, times, leases) = match is_quiet {
             true => (1, self.one_of(&[2, 4, 8]), self.one_of(&[0, 0, 1])),
@@ -214,12 +213,10 @@ impl Draft {
             self.client(Task::Keys { bytes: 3000 }, times);
         }
         self.client(Task::Lease, leases);
-        let (hung, any) = (
-            Fault::HungDisk {
-                writes: self.random.random(),
-            },
-            self.fault(),
-        );
+        let hung = Fault::HungDisk {
+            writes: self.random.random(),
+        };
+        let any = self.fault();
         let full = self.one_of(&FULL);
         let strike = Strike {
             first: self.one_of(&[0, 0, 1]),

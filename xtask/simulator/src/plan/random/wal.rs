@@ -39,11 +39,10 @@ impl Draft {
             },
         );
         if self.random.random() {
-            let (fault, for_ms) = (self.fault(), self.length());
-            let (cue, first) = (
-                Some((SENDING.into(), self.one_of(&[0, 2, 20]))),
-                self.one_of(&[0, 0, 1, 2]),
-            );
+            let fault = self.fault();
+            let for_ms = self.length();
+            let cue = Some((SENDING.into(), self.one_of(&[0, 2, 20])));
+            let first = self.one_of(&[0, 0, 1, 2]);
             self.strike(
                 44_000,
                 for_ms,

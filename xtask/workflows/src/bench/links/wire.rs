@@ -100,7 +100,8 @@ async fn relay(mut dialer: TcpStream, to: SocketAddr, links: Arc<[Link; 2]>) -> 
     let mut target = socket()?.connect(to).await?;
     dialer.set_nodelay(true)?;
     target.set_nodelay(true)?;
-    let ((requests, to_dialer), (responses, to_target)) = (dialer.split(), target.split());
+    let (requests, to_dialer) = dialer.split();
+    let (responses, to_target) = target.split();
     let forth = links[0].carry(requests, to_target);
     tokio::try_join!(forth, links[1].carry(responses, to_dialer)).map(drop)
 }
@@ -108,8 +109,8 @@ async fn relay(mut dialer: TcpStream, to: SocketAddr, links: Arc<[Link; 2]>) -> 
 impl Link {
     async fn carry(&self, mut source: ReadHalf<'_>, mut sink: WriteHalf<'_>) -> io::Result<()> {
         // The window bounds the channel.
-        let (window, (sent, mut arriving)) =
-            (Semaphore::new(WINDOW_BYTES), mpsc::unbounded_channel());
+        let window = Semaphore::new(WINDOW_BYTES);
+        let (sent, mut arriving) = mpsc::unbounded_channel();
         let window = &window;
         let sending = async move {
             let mut buffer = vec![0; PIECE_BYTES];

@@ -23,7 +23,8 @@ impl Volume {
     /// Needs root.
     pub fn new() -> Result<Volume> {
         let dir = crate::tempdir()?;
-        let (image, mounted) = (dir.path().join("image"), dir.path().join("mounted"));
+        let image = dir.path().join("image");
+        let mounted = dir.path().join("mounted");
         workspace::create(&image)?.set_len(BYTES)?;
         fs::create_dir(&mounted)?;
         // With lazy initialisation, the kernel would write the inode tables during the measurement.

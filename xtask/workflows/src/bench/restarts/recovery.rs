@@ -54,7 +54,8 @@ type Samples = [Vec<Vec<Figure>>; 3];
 
 /// Measures both servers alternately.
 pub fn bench(server: &Path, baseline: &Path, report: &mut Report) -> Result<()> {
-    let (mut ours, mut theirs) = (Samples::default(), Samples::default());
+    let mut ours = Samples::default();
+    let mut theirs = Samples::default();
     for _ in 0..ROUNDS {
         round(server, &mut ours)?;
         round(baseline, &mut theirs)?;
@@ -101,7 +102,8 @@ fn fail_over(cluster: &mut Cluster) -> Result<Vec<Figure>> {
 /// Sends overlapping puts until one succeeds. etcd holds a put that it forwarded to the dead leader until the request
 /// times out, so sequential puts would measure that timeout instead of the election.
 async fn probe_until_writable(client: &Client) -> Result<()> {
-    let (started, mut puts) = (Instant::now(), JoinSet::new());
+    let started = Instant::now();
+    let mut puts = JoinSet::new();
     while started.elapsed() < CALL_DEADLINE {
         let client = client.clone();
         puts.spawn(async move { client.put("probe", "").await.is_ok() });

@@ -59,7 +59,8 @@ impl Observers {
         let grant = request::grant_lease(0, LEASE_SECONDS);
         let lease = block_on(client.call(grant))?.id;
         let stop = CancellationToken::new();
-        let (mut peer_ports, mut livez) = (Vec::new(), Vec::new());
+        let mut peer_ports = Vec::new();
+        let mut livez = Vec::new();
         for member in &cluster.members {
             // The members measure their round trips with this path.
             let probing = format!("{}/raft/probing", member.peer_url);

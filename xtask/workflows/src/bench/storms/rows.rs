@@ -129,9 +129,11 @@ impl Row {
     /// The load for the program of the clients, with a crowd that is `divisor` times smaller.
     pub fn load(&self, url: &str, divisor: usize, length: Duration) -> Value {
         let storm = self.storm;
-        let (mut connections, mut each) = (storm.connections, storm.clients_per_connection);
+        let mut connections = storm.connections;
+        let mut each = storm.clients_per_connection;
         if self.place == Place::Gateway {
-            (connections, each) = ((connections * each).min(GATEWAY_CLIENTS_MAX), 1);
+            connections = (connections * each).min(GATEWAY_CLIENTS_MAX);
+            each = 1;
         }
         match each {
             1 => connections = connections.div_ceil(divisor),

@@ -206,7 +206,8 @@ async fn fill(server: &Server<'_>) -> Result<i64> {
 /// Latency of events for one of many readers, with and without a reader that has stopped.
 async fn stopped_reader(server: &Server<'_>) -> Result<Vec<Figure>> {
     const KEY: &str = "stopped";
-    let (events, mut readers) = (Arc::new(AtomicU64::new(0)), JoinSet::new());
+    let events = Arc::new(AtomicU64::new(0));
+    let mut readers = JoinSet::new();
     let client = Client::lazy(&server.endpoint)?;
     for _ in 0..READERS {
         let stream = Counting::open(&client, vec![request::watch(KEY, "", 0)]).await?;
@@ -249,7 +250,8 @@ async fn idle(server: &Server<'_>) -> Result<Vec<Figure>> {
     drop(streams);
     // Before and after, because the machine may be slower at the end.
     without.extend(several()?);
-    let (without, beside) = (median(without), median(beside));
+    let without = median(without);
+    let beside = median(beside);
     let watchers = (IDLE_CONNECTIONS * IDLE_STREAMS * IDLE_WATCHERS) as f64;
     Ok(vec![
         NoisyCost.of("memory per watcher (bytes)", grown / watchers),

@@ -37,7 +37,8 @@ pub struct Proxy {
 pub fn run(program: &Path, limit: Limit, mix: &Mix) -> Result<MixResult> {
     let container = || (limit == Limit::Cgroup).then(|| Container::new(LIMIT_BYTES));
     // Declared first, so that the servers end before their containers are removed.
-    let (of_member, of_proxy) = (container().transpose()?, container().transpose()?);
+    let of_member = container().transpose()?;
+    let of_proxy = container().transpose()?;
     let mut cluster = Cluster::new(&[program], &[])?;
     let member = &mut cluster.members[0];
     member.launcher = of_member.iter().flat_map(Container::launcher).collect();

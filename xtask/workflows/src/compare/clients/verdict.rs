@@ -65,7 +65,9 @@ pub fn judge(ours: &MixResult, go: &MixResult, is_limited: bool, is_short: bool)
     } else {
         SLACK_SECONDS
     };
-    let (mut failing, mut slower, mut closest) = (Vec::new(), Vec::new(), 0.0_f64);
+    let mut failing = Vec::new();
+    let mut slower = Vec::new();
+    let mut closest = 0.0_f64;
     for (name, own, theirs) in pairs(ours, go) {
         let allowed = 2.0 * theirs.seconds + slack;
         if own.errors > theirs.errors {
@@ -222,8 +224,10 @@ mod tests {
 
     #[test]
     fn ours_must_survive_a_mix_that_is_not_judged() {
-        let (mut ours, mut go) = (seen(&[]), seen(&[]));
-        (ours.lost, go.member_mb) = (Some("n0 has ended".into()), 2000.0);
+        let mut ours = seen(&[]);
+        let mut go = seen(&[]);
+        ours.lost = Some("n0 has ended".into());
+        go.member_mb = 2000.0;
         assert!(matches!(judge(&ours, &go, true, false), Failed(_)));
     }
 }

@@ -104,7 +104,9 @@ impl FaultyCluster {
     /// Starts three healthy members. Their logs replace those in the folder `logs`.
     pub fn start(program: &Path, fault: Fault, role: Role, logs: &Path) -> Result<FaultyCluster> {
         let mut cluster = Cluster::new(&[program; 3], &[])?;
-        let (mut relays, mut peer_ports, mut volume) = (Relays::default(), Vec::new(), None);
+        let mut relays = Relays::default();
+        let mut peer_ports = Vec::new();
+        let mut volume = None;
         let url = |port| format!("http://127.0.0.1:{port}");
         for member in &mut cluster.members {
             member.log = logs.join(format!("{}.log", member.name));
@@ -299,7 +301,8 @@ fn grow(cluster: &mut Cluster) -> Result<()> {
 /// Writes a file until its disk is full.
 fn fill(path: &Path) -> Result<()> {
     let failed = || format!("cannot write {}", path.display());
-    let (mut file, zeros) = (File::create(path).with_context(failed)?, vec![0; 1 << 20]);
+    let mut file = File::create(path).with_context(failed)?;
+    let zeros = vec![0; 1 << 20];
     loop {
         match file.write_all(&zeros) {
             Ok(()) => {}
@@ -310,10 +313,8 @@ fn fill(path: &Path) -> Result<()> {
 }
 
 fn put_ballast(endpoint: &str) -> Result<()> {
-    let (client, value) = (
-        Client::with_timeout(endpoint, BALLAST_TIMEOUT)?,
-        vec![b'x'; 1_000_000],
-    );
+    let client = Client::with_timeout(endpoint, BALLAST_TIMEOUT)?;
+    let value = vec![b'x'; 1_000_000];
     (0..BALLAST_MB).try_for_each(|_| {
         eventually(DEADLINE, || {
             block_on(client.put("ballast", &value)).map(drop)

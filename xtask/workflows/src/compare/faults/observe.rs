@@ -111,8 +111,9 @@ impl Observers {
             clients: clients(endpoints)?,
             notes: Mutex::default(),
         });
-        let (mut putters, mut probes, mut others) =
-            (JoinSet::new(), JoinSet::new(), JoinSet::new());
+        let mut putters = JoinSet::new();
+        let mut probes = JoinSet::new();
+        let mut others = JoinSet::new();
         others.spawn(watch(shared.clone()));
         eventually(WATCH_DEADLINE, || {
             let is_watching = shared.notes().is_watching;
@@ -207,7 +208,8 @@ impl Shared {
     }
 
     async fn grant(&self, (id, key): (i64, &str), ttl: Duration) -> Result<()> {
-        let (client, ttl) = (&self.clients[WELL], ttl.as_secs() as i64);
+        let client = &self.clients[WELL];
+        let ttl = ttl.as_secs() as i64;
         client.call(LeaseGrantRequest { id, ttl }).await?;
         let header = client.call(request::leased_put(key, "", id)).await?.header;
         self.notes().revision = header.unwrap_or_default().revision;
@@ -249,7 +251,8 @@ impl Caller {
     async fn call<R: Method>(&mut self, request: R) -> R::Response {
         let begun = Instant::now();
         if self.returned.elapsed() > RETURN {
-            (self.at, self.returned) = (FAULTY, begun);
+            self.at = FAULTY;
+            self.returned = begun;
         }
         loop {
             let client = &self.shared.clients[self.at];
@@ -306,7 +309,8 @@ async fn read(shared: Arc<Shared>) {
 
 /// Watches as Kubernetes does: it requires a leader, and stays at a member until the stream ends.
 async fn watch(shared: Arc<Shared>) {
-    let (mut at, mut next) = (FAULTY, 1);
+    let mut at = FAULTY;
+    let mut next = 1;
     loop {
         let mut stream = Watching::open(&shared.clients[at].requiring_leader());
         let created = stream.create(request::watch(PUTS.0, PUTS.1, next)).await;
@@ -364,7 +368,8 @@ async fn await_expiry(shared: Arc<Shared>) {
 async fn probe(shared: Arc<Shared>) {
     let client = &shared.clients[FAULTY];
     loop {
-        let (begun, acknowledged) = (Instant::now(), shared.notes().revision);
+        let begun = Instant::now();
+        let acknowledged = shared.notes().revision;
         let (passes, answer, ()) = tokio::join!(
             probes::ask(&client.endpoint, TIMEOUT),
             timeout(TIMEOUT, client.call(request::get(RENEWED.1))),

@@ -62,7 +62,9 @@ pub fn run(mut cluster: FaultyCluster) -> Result<ClientRecord> {
         thread::sleep(SETTLE_TIME);
     }
     drop(stopping);
-    let (puts, reads, others) = (block_on(puts)?, block_on(reads)?, block_on(others)?);
+    let puts = block_on(puts)?;
+    let reads = block_on(reads)?;
+    let others = block_on(others)?;
     block_on(client(WELL)?.put("end", ""))?;
     let ended = block_on(watch.next()).err();
     let errors = [puts.errors, reads.errors, others.errors]

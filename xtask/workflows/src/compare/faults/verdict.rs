@@ -140,7 +140,8 @@ pub fn losses(ours: &ClientRecord, go: &ClientRecord) -> Vec<String> {
 pub fn worse(ours: &ClientRecord, go: &ClientRecord) -> Vec<String> {
     let mut worse = losses(ours, go);
     for time in TIMES.iter().filter(|time| time.is_worse(ours, go)) {
-        let (ours, go) = (time.text(ours), time.text(go));
+        let ours = time.text(ours);
+        let go = time.text(go);
         worse.push(format!("{}: {ours}, Go {go}", time.name));
     }
     worse
@@ -240,7 +241,8 @@ mod tests {
 
     #[test]
     fn a_renewed_lease_must_live_where_gos_does() {
-        let (lost, kept) = (seen(|seen| seen.lost_lease = true), ClientRecord::default());
+        let lost = seen(|seen| seen.lost_lease = true);
+        let kept = ClientRecord::default();
         assert_eq!(worse(&lost, &kept), ["the renewed lease ended"]);
         assert!(worse(&lost, &lost).is_empty() && worse(&kept, &lost).is_empty());
     }
@@ -254,7 +256,8 @@ mod tests {
 
     #[test]
     fn a_probe_is_worse_if_it_misleads_not_if_it_fails() {
-        let (well, down) = (probed(true, true), probed(false, false));
+        let well = probed(true, true);
+        let down = probed(false, false);
         assert!(worse(&down, &well).is_empty() && worse(&well, &down).is_empty());
         let silent = probed(true, false);
         assert_eq!(worse(&silent, &down).len(), 3);

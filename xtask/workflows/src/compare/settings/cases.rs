@@ -146,7 +146,9 @@ fn fill(text: &str, ports: &[u16]) -> String {
 
 /// Splits a line into words at spaces outside of single quotes, as a shell does.
 fn words(line: &str) -> Vec<String> {
-    let (mut words, mut word, mut is_quoted) = (Vec::new(), String::new(), false);
+    let mut words = Vec::new();
+    let mut word = String::new();
+    let mut is_quoted = false;
     for letter in line.chars() {
         match letter {
             '\'' => is_quoted = !is_quoted,

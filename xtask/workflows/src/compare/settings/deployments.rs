@@ -87,7 +87,8 @@ pub fn compare(server: &Path, part: &str) -> Result<()> {
 /// Runs the trial of this sandbox, prints its result as JSON, and exits.
 pub fn run_trial(upstream: &Path) -> Result<()> {
     let trial = workspace::parsed(&env::var(TRIAL).context(TRIAL)?)?;
-    let (manual, recipes) = (Manual::read()?, Recipe::all()?);
+    let manual = Manual::read()?;
+    let recipes = Recipe::all()?;
     let invocations = invocations(&manual)?;
     let server = trial["server"].as_str().context("no server is named")?;
     host::enter(Path::new(server), upstream)?;

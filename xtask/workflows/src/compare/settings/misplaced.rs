@@ -135,7 +135,8 @@ pub fn compare(ours: &Path, go: &Path, part: &str) -> Result<()> {
                 ports,
             )
         };
-        let ((theirs, _), (own, log)) = (start(go, "go")?, start(ours, "ours")?);
+        let (theirs, _) = start(go, "go")?;
+        let (own, log) = start(ours, "ours")?;
         let check = || {
             ensure!(
                 log.contains(&format!("etcd.yml, line {line}: ")),
@@ -167,7 +168,8 @@ pub fn compare(ours: &Path, go: &Path, part: &str) -> Result<()> {
 }
 
 fn issue(dir: &Path) -> Result<()> {
-    let (ca, old) = (Authority::new("ca"), Authority::new("old"));
+    let ca = Authority::new("ca");
+    let old = Authority::new("old");
     workspace::write(&dir.join("ca.crt"), ca.pem())?;
     workspace::write(&dir.join("old.crt"), old.pem())?;
     for (name, issuer, common_name, names) in [
@@ -196,7 +198,8 @@ fn admitted(
 ) -> Result<(Option<Vec<String>>, String)> {
     workspace::create_dir(dir)?;
     workspace::write(&dir.join("etcd.yml"), file)?;
-    let (mut command, log) = (Command::new(program), dir.join("start.log"));
+    let mut command = Command::new(program);
+    let log = dir.join("start.log");
     command.arg("--config-file=etcd.yml").env_clear();
     workspace::log_to(command.current_dir(dir).stdin(Stdio::null()), &log)?;
     let mut process = Process::start(&mut command)?;

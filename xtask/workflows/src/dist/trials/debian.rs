@@ -182,7 +182,8 @@ struct Machine {
 impl Machine {
     /// Boots a folder and waits until Debian's server runs. The machine sees the folder of the package.
     fn boot(root: &Path, package: &Path) -> Result<Machine> {
-        let (dir, name) = (package.parent().unwrap_or(package), package.file_name());
+        let dir = package.parent().unwrap_or(package);
+        let name = package.file_name();
         let options =
             "--boot --quiet --register=no --keep-unit --private-network --volatile=overlay";
         let mut nspawn = workspace::command(&format!("systemd-nspawn {options} --resolv-conf=off"));

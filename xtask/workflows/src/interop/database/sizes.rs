@@ -46,7 +46,8 @@ pub(in crate::interop) fn compare(_: &Path, _: &GoEtcd) -> Result<()> {
 /// Returns our size divided by bbolt's: after loading, after deletes and a defragmentation, and after our
 /// defragmentation of bbolt's file.
 fn one_mix(program: &Path, mix: &Mix, random: &mut StdRng) -> Result<[f64; 3]> {
-    let (mut puts, mut bytes) = (Batch::new(), 0);
+    let mut puts = Batch::new();
+    let mut bytes = 0;
     while bytes < BYTES_MAX && puts.len() < ROWS_MAX {
         let length = mix.length(random);
         puts.push((puts.len(), Some(length)));
@@ -61,7 +62,8 @@ fn one_mix(program: &Path, mix: &Mix, random: &mut StdRng) -> Result<[f64; 3]> {
 
     let dir = crate::tempdir()?;
     let [ours, theirs, script] = ["ours", "theirs", "script"].map(|name| dir.path().join(name));
-    let (database, mut lines) = (Database::open(&ours, CACHE_BYTES)?, String::new());
+    let database = Database::open(&ours, CACHE_BYTES)?;
+    let mut lines = String::new();
     for batch in puts.chunks(rows) {
         commit(&database, batch, &mut lines)?;
     }
@@ -116,7 +118,8 @@ fn commit(
 
 /// Defragments a file that is at its quota, and returns its size.
 fn defragment(database: &Database) -> Result<u64> {
-    let (size, in_use) = (database.size(), database.size_in_use());
+    let size = database.size();
+    let in_use = database.size_in_use();
     let mut progress = Defragmentation::patient().below(size);
     while !database.defragment(&mut progress)? {
         ensure!(

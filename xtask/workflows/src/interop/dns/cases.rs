@@ -257,7 +257,8 @@ fn address_order() -> Case {
     let addresses = "127.0.0.9 10.0.0.2 10.200.0.2 169.254.1.2 198.51.100.2 192.0.2.2 ::ffff:10.0.0.3 ::1 \
         2001:db8::2 2001:db8::ffff:2 2001:db8:1::2 2001:db8:f::2 2001::2 2002::2 3ffe::2 3fff::2 fd00::2 fec0::2 \
         fe80::2 fe80::3%v0";
-    let (mut hosts, mut lookups) = (String::new(), String::from("all"));
+    let mut hosts = String::new();
+    let mut lookups = String::from("all");
     for (i, first) in addresses.split(' ').enumerate() {
         hosts += &format!("{first} all\n");
         for (j, second) in addresses.split(' ').enumerate() {

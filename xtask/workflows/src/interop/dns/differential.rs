@@ -15,7 +15,10 @@ const START: &str = r#"hostname "$0"; mount --bind "$1" /etc; shift; exec "$@""#
 
 /// Fails if the two lookup tools differ in any case.
 pub fn compare(builtin: &Path, go: &Path, servers: &NameServers) -> Result<()> {
-    let (cases, mut lookups, mut queries, mut failed) = (cases::all(), 0, 0, 0);
+    let cases = cases::all();
+    let mut lookups = 0;
+    let mut queries = 0;
+    let mut failed = 0;
     for case in &cases {
         let (expected, expected_queries) = run(go, case, servers)?;
         let (found, sent) = run(builtin, case, servers)?;

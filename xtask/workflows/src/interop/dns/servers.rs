@@ -113,7 +113,8 @@ pub struct NameServers {
 
 impl NameServers {
     pub fn start() -> Result<NameServers> {
-        let ((log, queries), member_ports) = (mpsc::channel(), Arc::default());
+        let (log, queries) = mpsc::channel();
+        let member_ports = Arc::default();
         for &server in SERVERS
             .iter()
             .filter(|server| !matches!(server, Down | Unroutable))
@@ -192,7 +193,8 @@ impl Responder {
 
     /// Records a query, and returns the messages to send back.
     fn respond(&self, bytes: &[u8], is_tcp: bool) -> Result<Vec<Vec<u8>>> {
-        let (server, request) = (self.server, Message::from_octets(bytes)?);
+        let server = self.server;
+        let request = Message::from_octets(bytes)?;
         let question = request.sole_question()?;
         let kind = question.qtype();
         let edns_bytes = request.opt().map(|opt| opt.udp_payload_size());
@@ -243,7 +245,8 @@ impl Responder {
 
     fn response(&self, request: &Message<&[u8]>) -> Result<Vec<u8>> {
         let question = request.sole_question()?;
-        let (mut owner, kind) = (question.qname().to_string(), question.qtype());
+        let mut owner = question.qname().to_string();
+        let kind = question.qtype();
         let (code, records) = match (self.server, self.records(&owner.to_lowercase())?) {
             (Fails, _) => (Rcode::SERVFAIL, Vec::new()),
             (FailsA, _) if kind == Rtype::A => (Rcode::SERVFAIL, Vec::new()),
@@ -281,7 +284,8 @@ impl Responder {
 
     /// The records of all types for a name, or `None` if the name does not exist.
     fn records(&self, owner: &str) -> Result<Option<Vec<Data>>> {
-        let (number, name) = (self.server.number(), Name::vec_from_str);
+        let number = self.server.number();
+        let name = Name::vec_from_str;
         let v4 = |host| Data::A(A::from_octets(10, 0, number, host));
         let v6 = |first| {
             Data::Aaaa(Aaaa::new(Ipv6Addr::new(
@@ -319,7 +323,8 @@ impl Responder {
             _ if self.server == Public => vec![v4(99)],
             "localhost" => vec![Data::A(A::new(Ipv4Addr::LOCALHOST))],
             "_etcd-server._tcp.cluster.test" => {
-                let (host, ports) = (name("localhost")?, self.member_ports.get());
+                let host = name("localhost")?;
+                let ports = self.member_ports.get();
                 ports
                     .into_iter()
                     .flatten()

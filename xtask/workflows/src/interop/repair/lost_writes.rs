@@ -51,8 +51,10 @@ pub(in crate::interop) fn lost_writes(server: &Path, go: &GoEtcd) -> Result<()> 
     println!("seed {seed}");
     let random = &mut SmallRng::seed_from_u64(seed);
     Cluster::new(&[&go.etcd], &["--snapshot-count=200"])?.run(|cluster| {
-        let (member, dir) = (&mut cluster.members[0], crate::tempdir()?);
-        let (data, saved) = (member.data_dir.clone(), dir.path().join("saved.db"));
+        let member = &mut cluster.members[0];
+        let dir = crate::tempdir()?;
+        let data = member.data_dir.clone();
+        let saved = dir.path().join("saved.db");
         let db = data.join("member/snap/db");
         let (images, expected) = block_on(fill(&member.client_url, &db, random))?;
         member.kill();
@@ -99,14 +101,16 @@ async fn fill(endpoint: &str, db: &Path, random: &mut SmallRng) -> Result<(Vec<V
     }
     // This row shows that all later ones come from the log.
     client.put("oldest", "value").await?;
-    let (mut images, mut leases) = (Vec::new(), Vec::new());
+    let mut images = Vec::new();
+    let mut leases = Vec::new();
     for commit in 0..COMMITS {
         client.put("first", commit.to_string()).await?;
         for _ in 0..random.random_range(0..8) {
             change(&client, &mut leases, random).await?;
         }
         if commit % 10 == 9 {
-            let (revision, physical) = (client.revision().await? - random.random_range(0..5), true);
+            let revision = client.revision().await? - random.random_range(0..5);
+            let physical = true;
             client
                 .call(CompactionRequest { revision, physical })
                 .await?;
@@ -122,10 +126,8 @@ async fn fill(endpoint: &str, db: &Path, random: &mut SmallRng) -> Result<(Vec<V
 }
 
 async fn change(client: &Client, leases: &mut Vec<i64>, random: &mut SmallRng) -> Result<()> {
-    let (key, id) = (
-        format!("k{}", random.random_range(0..60)),
-        random.random_range(1..i64::MAX),
-    );
+    let key = format!("k{}", random.random_range(0..60));
+    let id = random.random_range(1..i64::MAX);
     let words = [2, 25, 250][random.random_range(0..3)];
     let mut request = put(&key, format!("{id} ").repeat(words));
     if random.random_bool(0.2) {
@@ -175,7 +177,8 @@ fn lose_first_entry(segment: &Path) -> Result<()> {
 /// A hash of the rows of the newest state; `None` if its structure shows damage.
 fn rows(image: &[u8]) -> Option<u64> {
     let remains = Remains::on(MemoryDisk::new(image.to_vec())).ok()?;
-    let (mut walk, mut hasher) = (remains.walk(), DefaultHasher::new());
+    let mut walk = remains.walk();
+    let mut hasher = DefaultHasher::new();
     walk.state(*remains.lists().first()?, &mut |_, key, value| {
         (key, value).hash(&mut hasher)
     });

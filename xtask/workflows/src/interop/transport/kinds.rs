@@ -69,30 +69,38 @@ fn others(from: u64, to: u64) -> Vec<Message> {
     use MessageType as Kind;
     vec![
         with(Kind::Propose, &|m| {
-            (m.term, m.entries) = (0, vec![proposal.clone(), proposal.clone()]);
+            m.term = 0;
+            m.entries = vec![proposal.clone(), proposal.clone()];
         }),
         with(Kind::AppendResponse, &|m| m.index = 12),
         with(Kind::AppendResponse, &|m| {
-            (m.index, m.reject, m.reject_hint, m.log_term) = (12, true, 8, 4);
+            m.index = 12;
+            m.reject = true;
+            m.reject_hint = 8;
+            m.log_term = 4;
         }),
         with(Kind::RequestVote, &|m| {
-            (m.index, m.log_term) = (u64::MAX, 4);
+            m.index = u64::MAX;
+            m.log_term = 4;
             m.context = Bytes::from_static(b"CampaignTransfer");
         }),
         with(Kind::RequestVoteResponse, &|m| m.reject = true),
         with(Kind::RequestPreVote, &|m| (m.index, m.log_term) = (31, 5)),
         with(Kind::RequestPreVoteResponse, &|_| {}),
         with(Kind::Heartbeat, &|m| {
-            (m.commit, m.context) = (300, context.clone());
+            m.commit = 300;
+            m.context = context.clone();
         }),
         with(Kind::HeartbeatResponse, &|m| m.context = context.clone()),
         with(Kind::TransferLeader, &|m| m.term = 0),
         with(Kind::TimeoutNow, &|_| {}),
         with(Kind::ReadIndex, &|m| {
-            (m.term, m.entries) = (0, vec![proposal.clone()]);
+            m.term = 0;
+            m.entries = vec![proposal.clone()];
         }),
         with(Kind::ReadIndexResponse, &|m| {
-            (m.index, m.entries) = (12, vec![proposal.clone()]);
+            m.index = 12;
+            m.entries = vec![proposal.clone()];
         }),
     ]
 }

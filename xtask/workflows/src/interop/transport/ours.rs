@@ -116,7 +116,8 @@ impl Ours {
             let versions = versions.clone();
             async move { answer_other(request.uri().path(), versions) }
         };
-        let (serving, ends) = (transport.clone(), closing.clone());
+        let serving = transport.clone();
+        let ends = closing.clone();
         let port = match tls {
             Some(tls) => {
                 let acceptor = TlsAcceptor::new(listener, tls);

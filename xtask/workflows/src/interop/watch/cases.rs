@@ -126,7 +126,8 @@ pub const CASES: &[Case] = &[
     Case {
         name: "filters, known and unknown",
         steps: || {
-            let (noput, nodelete) = (FilterType::Noput as i32, FilterType::Nodelete as i32);
+            let noput = FilterType::Noput as i32;
+            let nodelete = FilterType::Nodelete as i32;
             let filtered = |filters| {
                 Step::Create(WatchCreateRequest {
                     filters,

@@ -40,7 +40,8 @@ async fn every_event_at_each_member(endpoints: &[String]) -> Result<()> {
         watch.create(request).await?;
         watches.push(watch);
     }
-    let (mut put, members) = (Vec::new(), clients.len());
+    let mut put = Vec::new();
+    let members = clients.len();
     for at in 0..PUTS {
         put.push(
             clients[at % members]

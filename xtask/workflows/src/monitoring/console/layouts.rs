@@ -43,8 +43,10 @@ pub fn alone(server: &Path, browser: &Browser) -> Result<()> {
 
 /// Five members, of which one is far from the others.
 pub fn slow_links(server: &Path, browser: &Browser) -> Result<()> {
-    let (mut cluster, mut wires) = (cluster(server, 5)?, Wires::default());
-    let (port, far) = (free_ports(1)?[0], &mut cluster.members[4]);
+    let mut cluster = cluster(server, 5)?;
+    let mut wires = Wires::default();
+    let port = free_ports(1)?[0];
+    let far = &mut cluster.members[4];
     let relay = wires.add((Ipv4Addr::LOCALHOST, port).into());
     let relay = relay.context("cannot open a relay")?;
     far.peer_url = format!("http://{relay}");

@@ -91,12 +91,15 @@ pub fn prove(server: &Path) -> Result<()> {
     });
     Cluster::new(&[server; 3], &["--metrics-prefix=key"])?.run(|cluster| {
         move_leader(cluster, 0)?;
-        let (prometheus, urls) = (installation.start(cluster)?, cluster.endpoints());
+        let prometheus = installation.start(cluster)?;
+        let urls = cluster.endpoints();
         block_on(Client::lazy(&urls[0])?.put("key", "value"))?;
-        let (mut readers, reads, begun) =
-            (JoinSet::new(), Arc::<AtomicU32>::default(), Instant::now());
+        let mut readers = JoinSet::new();
+        let reads = Arc::<AtomicU32>::default();
+        let begun = Instant::now();
         for url in &urls {
-            let (client, reads) = (Client::lazy(url)?, reads.clone());
+            let client = Client::lazy(url)?;
+            let reads = reads.clone();
             readers.spawn(async move {
                 let mut timer = interval(PAUSE);
                 loop {

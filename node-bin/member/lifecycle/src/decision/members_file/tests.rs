@@ -37,7 +37,8 @@ fn peers(words: &str) -> (MemberList, Survey) {
         let has = |part| word.split('+').any(|it| it == part);
         let mut members = ['a', 'b', 'c'].map(member).to_vec();
         if has("added") {
-            (members[0].id, members[0].is_learner) = (MemberId(1000), true);
+            members[0].id = MemberId(1000);
+            members[0].is_learner = true;
         } else if has("removed") {
             members.remove(0);
         }
@@ -71,10 +72,8 @@ fn peers(words: &str) -> (MemberList, Survey) {
                 ..MemberState::default()
             }),
         };
-        let (urls, list) = (
-            vec![url_of(name)],
-            (!has("otherlist")).then(|| list.digest()),
-        );
+        let urls = vec![url_of(name)];
+        let list = (!has("otherlist")).then(|| list.digest());
         (
             url_of(name),
             Response::Report(Report {
@@ -99,7 +98,9 @@ fn plan(conditions: &str, responses: &str) -> String {
     let settings = config.healing.clone().unwrap().members_file.unwrap();
     let (list, survey) = peers(responses);
     let mut seen = Observation::new(settings, Ok(list.into()), MemberId(1000));
-    (seen.as_owner, seen.survey, seen.has_listened) = (survey.clone(), survey, true);
+    seen.as_owner = survey.clone();
+    seen.survey = survey;
+    seen.has_listened = true;
     let mut local = Local {
         owner: Some(IDS),
         ..Local::default()
@@ -202,7 +203,8 @@ fn plans_follow_the_safety_rules_in_the_manual() {
 
 /// Returns the verdict after a sequence of surveys and restarts.
 fn admission(rounds: &str) -> &'static str {
-    let (mut applicant, mut verdict) = (Applicant::new(OWN, None, Conflicts::new()), "");
+    let mut applicant = Applicant::new(OWN, None, Conflicts::new());
+    let mut verdict = "";
     for round in rounds.split(", ") {
         if let "restart" | "pin" = round {
             applicant = Applicant::new(OWN, (round == "pin").then_some(OWN), applicant.conflicts);

@@ -40,7 +40,8 @@ impl Member {
     ) -> Vec<(u64, Step)> {
         let mut steps = Vec::new();
         for second in self.now..self.now + seconds {
-            let (now, usage) = (Duration::from_secs(second), &mut self.usage);
+            let now = Duration::from_secs(second);
+            let usage = &mut self.usage;
             change(second, usage);
             usage.size = usage.size.max(usage.in_use);
             let step = self.rules.next(now, *usage);
@@ -123,7 +124,8 @@ fn only_history_older_than_the_kept_time_goes_and_only_if_permitted() {
     member.usage.in_use = 799 * MB;
     member.usage.size = 799 * MB;
     assert_eq!(member.run(1000, write), []);
-    (member.usage.in_use, member.usage.has_etcd_peers) = (399 * MB, true);
+    member.usage.in_use = 399 * MB;
+    member.usage.has_etcd_peers = true;
     assert_eq!(member.run(1, write), []);
     member.usage.in_use = 400 * MB;
     assert!(matches!(member.run(1, write)[..], [(_, Step::Compact(_))]));
@@ -133,7 +135,8 @@ fn only_history_older_than_the_kept_time_goes_and_only_if_permitted() {
 fn the_kept_number_of_revisions_stays_however_old_they_are() {
     let mut member = Member::new(900, 900);
     member.rules.limits.kept_revisions = 1000;
-    (member.usage.may_compact, member.usage.revision) = (true, 1001);
+    member.usage.may_compact = true;
+    member.usage.revision = 1001;
     assert_eq!(member.run(1000, |_, _| {}), []);
     member.usage.revision = 1500;
     member.run(1000, |_, _| {});
@@ -144,7 +147,8 @@ fn the_kept_number_of_revisions_stays_however_old_they_are() {
 fn the_kept_time_goes_on_after_a_start() {
     let mut member = Member::new(900, 900);
     member.rules.ages = Ages::resumed(&[(4 * MINUTE, 101), (MINUTE, 900)]);
-    (member.usage.may_compact, member.usage.revision) = (true, 1000);
+    member.usage.may_compact = true;
+    member.usage.revision = 1000;
     let expected =
         [(60, 51), (61, 76), (62, 101)].map(|(at, revision)| (at, Step::Compact(revision)));
     assert_eq!(member.run(200, |_, _| {}), expected);
@@ -160,11 +164,9 @@ fn the_alarm_ends_below_90_percent_and_later_each_time_within_an_hour() {
     );
     let mut wait = |pause| {
         member.run(pause, |_, _| {});
-        (
-            member.usage.size,
-            member.usage.in_use,
-            member.usage.has_alarm,
-        ) = (MB, MB, true);
+        member.usage.size = MB;
+        member.usage.in_use = MB;
+        member.usage.has_alarm = true;
         let begun = member.now;
         member.run(100, |_, _| {})[0].0 - begun
     };

@@ -24,7 +24,8 @@ pub fn all() -> Vec<Invocation> {
 }
 
 fn distributions() -> Vec<Invocation> {
-    let (talos, k0s) = ("/system/secrets/etcd", "/var/lib/k0s/pki/etcd");
+    let talos = "/system/secrets/etcd";
+    let k0s = "/var/lib/k0s/pki/etcd";
     let openshift = "/etc/kubernetes/static-pod-certs";
     let openshift_keys = format!("{openshift}/secrets/etcd-all-certs");
     vec![
@@ -164,10 +165,8 @@ fn rancher(name: &'static str, product: &str, more: &str) -> Invocation {
 fn charts() -> Vec<Invocation> {
     let kamaji = "kamaji-etcd-0.kamaji-etcd.kamaji-system.svc.cluster.local";
     let vcluster = "team-etcd-0.team-etcd-headless.team";
-    let (operator, aenix) = (
-        "db-0.db.default.svc.cluster.local",
-        "db-0.db-headless.default.svc",
-    );
+    let operator = "db-0.db.default.svc.cluster.local";
+    let aenix = "db-0.db-headless.default.svc";
     vec![
         Invocation {
             name: "Kamaji",
@@ -336,7 +335,8 @@ fn units() -> Vec<Invocation> {
         directories: &["/var/lib/etcd"],
         ..Invocation::default()
     };
-    let (kubespray, kubeasz) = ("/etc/ssl/etcd/ssl", "/etc/kubernetes/ssl");
+    let kubespray = "/etc/ssl/etcd/ssl";
+    let kubeasz = "/etc/kubernetes/ssl";
     vec![
         Invocation {
             name: "Debian's unit",

@@ -160,7 +160,8 @@ fn start_other_members(invocation: &Invocation) -> Result<Vec<Member>> {
 
 /// The type and permissions of every file on this machine.
 fn files() -> Result<BTreeMap<PathBuf, u32>> {
-    let (mut files, mut directories) = (BTreeMap::new(), vec![PathBuf::from("/")]);
+    let mut files = BTreeMap::new();
+    let mut directories = vec![PathBuf::from("/")];
     while let Some(directory) = directories.pop() {
         // A running member may delete a temporary file at any time.
         for entry in fs::read_dir(&directory)?.flatten() {

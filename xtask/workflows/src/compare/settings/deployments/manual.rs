@@ -181,7 +181,8 @@ mod tests {
 
     #[test]
     fn every_command_of_the_manual_that_runs_node_bin_has_a_trial() {
-        let (manual, recipes) = (Manual::read().unwrap(), Recipe::all().unwrap());
+        let manual = Manual::read().unwrap();
+        let recipes = Recipe::all().unwrap();
         manual.invocations().unwrap();
         let starts = recipes.iter().flat_map(Recipe::commands);
         let starts = starts.chain(COMPARED.map(|(_, start, _)| start));
